@@ -98,6 +98,17 @@ def test_the_warnings_of_a_learner_reach_the_command_and_the_report(pool: PoolCo
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("how", ["exits", "exits-early", "stops", "goes-on", "no-handler"])
+def test_sigterm_does_not_finish_a_run_whatever_the_script_does(pool: PoolCommand, how: str, tmp_path: Path) -> None:
+    shutil.copy(SCRIPTS / "handles_sigterm.py", pool.code)
+    options = ("--name", how, "--learners", "1", "handles_sigterm.py", how, str(tmp_path))
+    run = pool.command("run", "--on", str(pool.folder), *options)
+    _, words = run.communicate(timeout=180)
+    assert run.returncode == 0 and pool.run(how)["tokens"] == 320, words
+    assert (tmp_path / "notes").read_text().split() == ["signalled", *["handled"] * (how != "no-handler"), "trained"]
+
+
+@pytest.mark.slow
 def test_a_stopped_run_can_be_resumed(pool: PoolCommand) -> None:
     started = pool.command("run", "--on", str(pool.folder), "--name", "halves", "--detach", *STRATEGY, "steady.py")
     assert started.wait(60) == 0

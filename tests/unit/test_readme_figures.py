@@ -66,7 +66,7 @@ def test_the_table_has_the_median_and_the_range_of_the_same_repetitions() -> Non
     for peer, words in ((("ddp:powersgd16-fp16", 100), "PowerSGD won"), (("script:alone", 0), "it won")):
         assert f"{words} {sum(map(operator.lt, repeated(*peer), repeated('default', 100)))} of the 20" in README
     assert median(repeated("default", 5)) > median(repeated("script:alone", 0))
-    assert "At 5 Mbit/s, **plesio is slower than one machine alone**" in README
+    assert "At 5 Mbit/s, **plesio is usually slower than one machine alone**" in README
     tuned = seconds("script:averaging75", 5)
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
 

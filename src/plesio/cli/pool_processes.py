@@ -34,7 +34,7 @@ from plesio.pool.address import (
 )
 from plesio.pool.host import PoolHost
 from plesio.pool.standby import derived, join_command, prepare, wait_for_database
-from plesio.pool.worker import context
+from plesio.pool.worker import context, open_files
 from plesio.pool.worker.modules import use_current_folder
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.wire import token_file as tokens
@@ -220,6 +220,7 @@ def join(
 def _import(module: str) -> None:
     try:
         importlib.import_module(module)
+        open_files.flush_all()  # otherwise each slot would write what the module has left in a buffer
     except (Exception, SystemExit) as error:  # an import can raise anything
         advice = "install it on this machine, or start the worker in the module's folder"
         advice = advice if isinstance(error, ImportError) else "correct the module, and start the worker again"

@@ -31,6 +31,11 @@ STOPPING_FIELDS = ("wait_count", "best_score")
 # How long a learner waits for the first learner's last checkpoint. The short wait is for a learner that has stopped within
 # an epoch: the first learner may train on, and then needs the batches that this learner holds.
 WAIT_S, SHORT_WAIT_S = 600.0, 10.0
+STEPS_ITSELF = (
+    "the module steps a scheduler in its batches, but has given it to Lightning as one that counts epochs. So the scheduler "
+    "counts only this learner's steps, and begins anew after a restart. Remove your call of its `step()`, and let "
+    '`configure_optimizers` return it as {"scheduler": scheduler, "interval": "step"}'
+)
 BEGINS_ANEW = (
     "this learner saves the checkpoints from now on, but it cannot find the earlier ones on its machine. "
     "So ModelCheckpoint chooses the best one only among the later checkpoints"
@@ -127,7 +132,11 @@ class SharedCallbacks:
         self._initial = _states(self._checkpoints, CHECKPOINT_FIELDS)
         self._replays = run.replaying
         self._epoch = 0  # the epoch of this learner's newest batch
+        self._schedule_starts: list[float] | None = []  # see `_check_schedules`; None after its warning
         self.saves = False
+        for callback in trainer.callbacks:  # the first learner has saved LightningCLI's file; a successor would refuse it
+            if any(kind.__name__ == "SaveConfigCallback" for kind in type(callback).__mro__):
+                callback.already_saved = True
 
     def follow(self) -> None:
         """Continue the record if this learner's replay has ended, or if it has become the first learner."""
@@ -144,6 +153,7 @@ class SharedCallbacks:
     def begin_batch(self, first_of_epoch: bool) -> None:
         """Record a new epoch. In a replay, stop early only where the first learner has done so."""
         self._epoch = self._trainer.current_epoch
+        self._check_schedules(first_of_epoch)
         self.follow()
         if self._replays:
             for callback in self._trainer.early_stopping_callbacks:
@@ -152,6 +162,18 @@ class SharedCallbacks:
                 self._trainer.should_stop = True
         elif first_of_epoch:
             self.write()
+
+    def _check_schedules(self, first_of_epoch: bool) -> None:
+        """Warn once if the module steps a scheduler within an epoch, although Lightning takes it for one of epochs."""
+        if self._schedule_starts is None or not self._trainer.lightning_module.automatic_optimization:
+            return
+        configs = self._trainer.lr_scheduler_configs
+        positions = [getattr(x.scheduler, "last_epoch", 0) for x in configs if x.interval == "epoch"]
+        if first_of_epoch:
+            self._schedule_starts = positions
+        elif any(now > start + 2 for now, start in zip(positions, self._schedule_starts, strict=False)):
+            self._schedule_starts = None
+            logs.warn(STEPS_ITSELF)
 
     def following_schedulers(self) -> list[int]:
         """Return the indices of the schedulers that the first learner has stepped more than once in an epoch."""

@@ -20,6 +20,7 @@ import re
 import runpy
 import signal
 import sys
+import tempfile
 import threading
 import time
 import traceback
@@ -33,7 +34,16 @@ import msgspec
 
 from plesio import permissions
 from plesio.processes import logs
-from plesio.processes.launcher import MODULE, PID_VARIABLE, SEED_VARIABLE, SOCKETS_VARIABLE, ProcessSpec, succeeded
+from plesio.processes.launcher import (
+    MODULE,
+    PID_VARIABLE,
+    SEED_VARIABLE,
+    SOCKETS_VARIABLE,
+    TERMINATED,
+    ProcessSpec,
+    succeeded,
+    terminated,
+)
 
 _PR_SET_PDEATHSIG = 1
 DYING_S = 10.0  # how long a killed process may take to end
@@ -88,7 +98,8 @@ def ignore_sigterm() -> None:
 def enter(job: ProcessJob) -> None:
     """Apply the job's log, environment, working directory and arguments to this process."""
     spec = job.spec
-    Path(job.log + ".error").unlink(missing_ok=True)  # an earlier process with the same log may have left this file
+    for suffix in ".error", TERMINATED:  # an earlier process with the same log may have left these files
+        Path(job.log + suffix).unlink(missing_ok=True)
     logs.take_warnings(Path(job.log))
     logs.redirect_output(Path(job.log))
     os.environ.update(spec.env | spec.secrets | {logs.LOG_VARIABLE: job.log})
@@ -115,6 +126,7 @@ def run(job: ProcessJob) -> None:
     if script := job.spec.script:
         os.environ[PID_VARIABLE] = str(os.getpid())
         sys.modules["__mp_main__"] = _ScriptAlias("__main__")
+        tempfile.tempdir = None  # the zygote has chosen one, but the script may set TMPDIR
         multiprocessing.set_forkserver_preload(["plesio.processes.fork_server", "__main__"])
     if seed := os.environ.get(SEED_VARIABLE):
         random.seed(int(seed))
@@ -134,6 +146,8 @@ def run(job: ProcessJob) -> None:
         else:
             ignore_sigterm()
             _call(job.spec.target)
+        if not terminated.is_set():  # a SIGTERM has not kept the script from reaching its last line
+            Path(job.log + TERMINATED).unlink(missing_ok=True)
         succeeded.set()
     except SystemExit as end:
         if end.code in (None, 0):

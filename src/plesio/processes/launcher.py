@@ -23,8 +23,10 @@ SOCKETS_VARIABLE = "PLESIO_SOCKETS"  # environment variable that lists a process
 # systemd and Slurm send SIGTERM to all processes of a command. plesio's own processes must outlast the users' code, so they
 # ignore SIGTERM, and their parent stops them with this signal.
 STOP_SIGNAL = signal.SIGUSR2
+TERMINATED = ".terminated"  # a learner that has got SIGTERM leaves a file with this suffix beside its log
 UNKILLABLE_S = 10.0  # a process that outlives SIGKILL for this long counts as ended; it waits for a disk or a driver
 succeeded = threading.Event()  # in a started process: set when its program has ended with exit code 0, for atexit functions
+terminated = threading.Event()  # in a learner: set when the script's own handler has got SIGTERM
 
 
 class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):

@@ -43,8 +43,8 @@ def redirect_output(log: Path) -> None:
     with open_private(log) as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
-    for name, descriptor, errors in ("stdout", 1, "strict"), ("stderr", 2, "backslashreplace"):
-        vars(sys).update(dict.fromkeys((name, f"__{name}__"), _text_stream(name, descriptor, errors)))
+    renew_stream("stdout")
+    renew_stream("stderr")
 
 
 def open_private(log: Path | str) -> BinaryIO:
@@ -52,12 +52,13 @@ def open_private(log: Path | str) -> BinaryIO:
     return open(log, "ab", opener=lambda path, flags: os.open(path, flags, 0o600))
 
 
-def _text_stream(name: str, descriptor: int, errors: str) -> io.TextIOWrapper:
-    """Open a stream that writes each line at once, so that a killed process loses none. `errors`: as for `open`."""
+def renew_stream(name: str) -> None:
+    """Give `sys` a new "stdout" or "stderr". It writes each line at once, so that a killed process loses none."""
+    descriptor, errors = (1, "strict") if name == "stdout" else (2, "backslashreplace")
     raw = _LossyFile(descriptor, "wb", closefd=False)
     stream = io.TextIOWrapper(_LastingBuffer(raw), encoding="utf-8", errors=errors, line_buffering=True)
     raw.name, vars(stream)["mode"] = f"<{name}>", "w"  # as Python's own streams have them
-    return stream
+    vars(sys).update({name: stream, f"__{name}__": stream})
 
 
 class _LastingBuffer(io.BufferedWriter):

@@ -382,7 +382,7 @@ def join() -> Run:
 
 @functools.cache  # a second Run would not know what the first one has prepared
 def _run_at(address: str, name: str) -> Run:
-    from plesio.processes.child import handle_sigterm
+    from plesio.processes.script_signals import share_sigterm
     from plesio.training.core.names import PROOF_VARIABLE, TICKET_VARIABLE
     from plesio.training.learner.participant import Settings
     from plesio.wire.tls import from_environment
@@ -396,5 +396,5 @@ def _run_at(address: str, name: str) -> Run:
         from_environment(), os.environ.get("PLESIO_REGION", ""), proof, ticket,
     )  # fmt: skip
     run = Run(settings, first=name in ("learner-0", "pool-0"))
-    handle_sigterm(lambda signum, frame: run._on_sigterm())
+    share_sigterm(run._on_sigterm, lambda: setattr(run._engine, "exit_requested", True) if run._engine else None)
     return run

@@ -4,11 +4,14 @@
 # prints: saved by a thread: 0.05
 # prints: saved at the exit: 0.05
 # never: Traceback
+# never: restarting
 """A script sets the encoding of its output, and saves an object of its own class after its last line."""
 
 import atexit
 import dataclasses
 import io
+import itertools
+import signal
 import sys
 import threading
 
@@ -36,9 +39,11 @@ loader = DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size=8)
 model = nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=Config().lr)
 model, optimizer, loader = plesio.join().prepare(model, optimizer, loader)
-for inputs, targets in loader:
+batches = (batch for _ in range(2) for batch in loader)  # still open when the interpreter ends
+for inputs, targets in itertools.islice(batches, 12):
     optimizer.zero_grad()
     nn.functional.mse_loss(model(inputs), targets).backward()
     optimizer.step()
+signal.raise_signal(signal.SIGTERM)  # too late to keep the script from finishing
 atexit.register(save, "at the exit")
 threading.Thread(target=lambda: (threading.main_thread().join(), save("by a thread"))).start()

@@ -18,6 +18,8 @@ from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from plesio.pool.worker import open_files
+
 
 class Holding(NamedTuple):
     """One lock or message. `holder`: the thread or asyncio task that took it. `free`: frees the items with these numbers."""
@@ -82,6 +84,7 @@ def undo(task: Leftovers, failed: bool) -> None:
     taken = task.copy()
     task.clear()
     if task is not of_plain_task:
+        open_files.mend_output()
         task[FOLDER] = None  # so that `watch_folder` does not count a coroutine that outlives the task
     if not taken:
         return

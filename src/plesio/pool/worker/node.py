@@ -26,7 +26,7 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import SPARE, name_of
-from plesio.pool.worker import context
+from plesio.pool.worker import context, open_files
 from plesio.pool.worker.concurrent import REPLACED, ConcurrentTasks
 from plesio.pool.worker.settings import SlotSettings
 from plesio.pool.worker.slot import WorkerSlot
@@ -301,7 +301,10 @@ class WorkerNode:
         )  # fmt: skip
         slot.stack.enable()
         context.enter(settings, self.tls, slot.status)
-        WorkerSlot(settings, slot.status, self.tls, ConcurrentTasks).serve()
+        try:
+            WorkerSlot(settings, slot.status, self.tls, ConcurrentTasks).serve()
+        finally:
+            open_files.flush_all(close=True)
 
     def _reap(self) -> None:
         """Handle the end of each child process that has ended since the last call."""

@@ -25,7 +25,7 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import RESERVED
-from plesio.pool.worker import command_line, context, large_values, leftovers, modules, submitted
+from plesio.pool.worker import command_line, context, large_values, leftovers, modules, open_files, submitted
 from plesio.pool.worker.functions import Functions, NotImportable, describe_error
 from plesio.pool.worker.interrupts import interrupt, is_in_asyncio
 from plesio.pool.worker.settings import ConcurrentCalls, QueuedTask, SlotSettings
@@ -287,6 +287,7 @@ class WorkerSlot:
                 if item.timeout_s > 0:
                     signal.setitimer(signal.ITIMER_REAL, 0.0)
                 context.plain_execution.has_failed, modules.plain_helpers = failed, b""
+                open_files.mend_output()
                 if leftovers.of_plain_task:
                     leftovers.undo(leftovers.of_plain_task, failed)
                 if context.plain_execution.interruption:  # if the task has caught it, its result may be incomplete

@@ -80,7 +80,7 @@ def obstacle(run_dir: Path, room_bytes: int, tls: Tls | None) -> str:
     if room_bytes and (run_dir / UNREACHABLE).exists():
         return (
             "this standby cannot take over: it sees no snapshot in the folder of --dir; "
-            "check that the standby's machine can read that folder"
+            "check that its storage answers, and that the standby's machine can read that folder"
         )
     return f"this standby cannot take over: {why}" if (why := why_invalid(tls)) else ""
 

@@ -21,11 +21,11 @@ from typing import Any
 import msgspec
 
 from plesio.core.refusals import printable_lines
-from plesio.errors import PlesioError, UserError, WireError
+from plesio.errors import PlesioError, WireError
 from plesio.journal.urls import JournalWatch
 from plesio.processes import logs
 from plesio.processes.frozen import STOPPED, FreezeWatch
-from plesio.processes.launcher import SEED_VARIABLE, Exit, ProcessSpec
+from plesio.processes.launcher import SEED_VARIABLE, TERMINATED, Exit, ProcessSpec
 from plesio.processes.local import LocalLauncher
 from plesio.processes.restarts import describe_exit
 from plesio.training import protocol as m
@@ -38,7 +38,7 @@ from plesio.training.launch import gpus
 from plesio.training.launch.last_uploads import LONGEST_S, STILL_RECEIVING, LastDownloads, LastUploads
 from plesio.training.launch.local_ranks import LocalRanks, take_waits
 from plesio.training.launch.managed import REGIONAL, ManagedProcess
-from plesio.training.launch.recorded_errors import ShownWarnings, ended_late, error_of
+from plesio.training.launch.recorded_errors import ShownWarnings, deleted, ended_late, error_of
 from plesio.training.launch.waits import WaitReporter
 from plesio.wire import channel as wire
 from plesio.wire.handshake import Ticket
@@ -279,7 +279,7 @@ class ProcessGroup:
         while not self.ending:
             began = self.status is not None and any(c.id for c in self.children.values())
             if self.journal_watch.is_lost() or (began and not self.run_dir.is_dir()):
-                raise self._deleted()
+                raise deleted(self.run_dir)
             waiting = [c for c in self.learners if not c.done and c.name == c.member]
             starting, running = ([c.name for c in waiting if bool(c.id) is has_process] for has_process in (False, True))
             now_s, prepared = time.monotonic(), [c.name for c in waiting if c.prepared]
@@ -307,6 +307,9 @@ class ProcessGroup:
             self._report_end(s.ProcessEnded(child.name, child.incarnation, reason))
         at_end = (ended.code < 0 or regroups) and any(c.done and c.member == child.member for c in self.learners)
         log = self.run_dir / "logs" / f"{child.name}.log"
+        may_restart = self.ranks.size == 1 and not (self.ending or self.stop_requested.is_set() or self.finished.is_set())
+        if ended.code == 0 and may_restart and Path(f"{log}{TERMINATED}").exists():
+            ended = msgspec.structs.replace(ended, code=-signal.SIGTERM)  # only the learner has got it, as from earlyoom
         earlier = [text for text in child.warnings if not text.startswith(m.ENDED_IN_REPLAY)]  # a restart may get further
         child.warnings = list(dict.fromkeys(earlier + logs.take_warnings(log)))
         if child.learner and (ended.code == 0 or at_end or self.finished.is_set()):
@@ -335,18 +338,14 @@ class ProcessGroup:
         await asyncio.sleep(pause_s)
         if not self.ending:
             if self.journal_watch.is_lost():
-                raise self._deleted()
+                raise deleted(self.run_dir)
             await self.start(child)
-
-    def _deleted(self) -> UserError:
-        what = f"the journal in {self.run_dir}" if self.run_dir.is_dir() else self.run_dir
-        return UserError(f"{what} was deleted or moved while the run used it; restore it, or start a new run")
 
     def _script_error(self, child: ManagedProcess) -> PlesioError:
         """Return the error that ended a process. If the user's script raised it, the message names the script's line."""
         log = self.run_dir / "logs" / f"{child.name}.log"
         if self.journal_watch.is_lost() or not self.run_dir.is_dir():
-            return self._deleted()
+            return deleted(self.run_dir)
         return error_of(child.name, child.learner, log, self.run_dir, self.how_to_continue())
 
     # -- the coordinator

@@ -51,6 +51,12 @@ def ended_late(name: str, exit_code: int, log: Path) -> str:
     )
 
 
+def deleted(run_dir: Path) -> UserError:
+    """Return the error for a run whose folder or journal is gone."""
+    what = f"the journal in {run_dir}" if run_dir.is_dir() else run_dir
+    return UserError(f"{what} was deleted or moved while the run used it; restore it, or start a new run")
+
+
 def error_of(name: str, is_learner: bool, log: Path, run_dir: Path, how_to_continue: str) -> PlesioError:
     """Return the error of a process. `<log>.error` can be missing or incomplete, for example because the disk is full."""
     if has_recorded_error(log):

@@ -34,6 +34,7 @@ from plesio.training.launch.joiner import REACH_S
 from plesio.training.launch.last_uploads import LastUploads
 from plesio.training.launch.managed import ManagedProcess
 from plesio.training.launch.process_group import HUNG_S
+from plesio.training.launch.recorded_errors import deleted
 from plesio.training.launch.supervisor import DRAIN_S, GRACE_S, Plan, Supervisor
 from plesio.wire import channel as wire
 from plesio.wire.addresses import HostPort, split, stop_listening
@@ -89,7 +90,7 @@ class FailoverSupervisor(Supervisor):
         except FileNotFoundError as error:
             if self.lease_file.path.exists():
                 raise
-            raise self._deleted() from error
+            raise deleted(self.run_dir) from error
         finally:
             await self.store.close()
 

@@ -56,7 +56,7 @@ class LearnerEngine:
         self._in_iteration = False  # whether a filler has got a version after which a further optimizer steps
         self.epochs_trained = 0  # see Leave.epochs
         self.finished = False  # whether the user's model is the run's final version
-        self.exit_requested = self._warned = False
+        self.exit_requested, self._warned = launcher.terminated.is_set(), False
 
     def join(self) -> None:
         """Join the run, and load its newest version into the model. Raises UserError if the run refuses the learner."""

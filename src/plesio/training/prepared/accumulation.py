@@ -63,12 +63,12 @@ class Accumulation:
     @property
     def _group(self) -> int:
         """The usual size of a group; 0 before the first step. A step that GradScaler skips does not change it."""
-        return self._sizes.most_common(1)[0][0] if self._sizes else 0
+        return max(self._sizes, key=self._sizes.__getitem__, default=0)  # `most_common` fails while the interpreter ends
 
     @property
     def _cached_group(self) -> int:
         """The usual size of a group if the script caches its batches; else 0."""
-        gap = self._gaps.most_common(1)[0][0] if self._gaps else 0
+        gap = max(self._gaps, key=self._gaps.__getitem__, default=0)
         return gap if gap > 1 and self._group == 1 else 0
 
     @property

@@ -1,0 +1,59 @@
+"""Lets plesio hear of SIGTERM in a learner, also if the script has its own handler.
+
+Such a handler usually saves a checkpoint, and exits with code 0. That must not look like the end of the training.
+"""
+
+from __future__ import annotations
+
+import _thread
+import contextlib
+import functools
+import os
+import signal
+import time
+from collections.abc import Callable
+from typing import Any
+
+from plesio.processes.child import handle_sigterm
+from plesio.processes.launcher import TERMINATED, terminated
+from plesio.processes.logs import LOG_VARIABLE, open_private
+
+OWN_HANDLER_S = 5.0  # how long a script may go on after its own handler; a learner is killed 10 s after SIGTERM
+
+
+def share_sigterm(end: Callable[[], None], note: Callable[[], None]) -> None:
+    """Call `end` at SIGTERM. If the script has a handler, call `note` and that handler, and `end` later in a thread."""
+    learner, install, before = os.getpid(), signal.signal, signal.getsignal(signal.SIGTERM)
+
+    def own(*_: Any) -> None:
+        _tell_command()
+        end()
+
+    def end_later() -> None:
+        time.sleep(OWN_HANDLER_S)
+        end()
+
+    def note_and_call(handler: Callable[..., Any], *arguments: Any) -> Any:
+        if os.getpid() == learner and not terminated.is_set():
+            terminated.set()
+            _tell_command()
+            note()
+            with contextlib.suppress(RuntimeError):  # the interpreter is already ending
+                _thread.start_new_thread(end_later, ())  # `threading` takes locks that the interrupted code may hold
+        return handler(*arguments)
+
+    @functools.wraps(install)
+    def install_with_note(number: int, handler: Any) -> Any:
+        is_new = callable(handler) and handler is not own and getattr(handler, "func", None) is not note_and_call
+        return install(number, functools.partial(note_and_call, handler) if is_new and number == signal.SIGTERM else handler)
+
+    handle_sigterm(own)
+    signal.signal = install_with_note  # type: ignore[assignment]  # Python has no hook for a change of a handler
+    if callable(before):
+        signal.signal(signal.SIGTERM, before)
+
+
+def _tell_command() -> None:
+    """Leave a mark for the learner's command. It restarts the learner, unless it ends, too."""
+    with contextlib.suppress(OSError, KeyError):
+        open_private(os.environ[LOG_VARIABLE] + TERMINATED).close()
