@@ -189,7 +189,7 @@ def test_early_stopping_counts_no_epoch_twice(own_epoch: int, wait_count: int, t
         run.script.engine.arrivals.spec.started_unix_s = 0.0
         stopping = SimpleNamespace(state_key="loss", wait_count=2 * is_first, best_score=torch.ones(()))
         trainer = Mock(current_epoch=epoch, early_stopping_callbacks=[stopping])
-        trainer.checkpoint_callbacks = trainer.loggers = trainer.lr_scheduler_configs = []
+        trainer.callbacks = trainer.checkpoint_callbacks = trainer.loggers = trainer.lr_scheduler_configs = []
         callbacks, run.replaying = SharedCallbacks(run, trainer), False
         callbacks.begin_batch(first_of_epoch=True)
     assert stopping.wait_count == wait_count

@@ -98,7 +98,7 @@ def test_the_warnings_of_a_learner_reach_the_command_and_the_report(pool: PoolCo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["exits", "exits-early", "stops", "goes-on", "no-handler"])
+@pytest.mark.parametrize("how", ["exits", "exits-early", "exits-143", "stops", "goes-on", "no-handler"])
 def test_sigterm_does_not_finish_a_run_whatever_the_script_does(pool: PoolCommand, how: str, tmp_path: Path) -> None:
     shutil.copy(SCRIPTS / "handles_sigterm.py", pool.code)
     options = ("--name", how, "--learners", "1", "handles_sigterm.py", how, str(tmp_path))

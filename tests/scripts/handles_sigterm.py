@@ -4,6 +4,7 @@ import signal
 import sys
 import threading
 from pathlib import Path
+from signal import signal as set_handler
 
 import torch
 from torch import nn
@@ -23,7 +24,7 @@ def note(word: str) -> None:
 def handle(*_: object) -> None:
     note("handled")
     if how.startswith("exits"):
-        sys.exit(0)
+        sys.exit(143 if how == "exits-143" else 0)
 
 
 if how == "exits-early":
@@ -33,7 +34,7 @@ optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.05), DataLoader(Ten
 run = plesio.join()
 model, optimizer, loader = run.prepare(model, optimizer, loader)
 if how not in ("exits-early", "no-handler"):
-    signal.signal(signal.SIGTERM, handle)
+    set_handler(signal.SIGTERM, handle)
 for epoch in range(10):
     for (inputs,) in loader:
         optimizer.zero_grad()

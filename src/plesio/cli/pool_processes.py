@@ -220,7 +220,7 @@ def join(
 def _import(module: str) -> None:
     try:
         importlib.import_module(module)
-        open_files.flush_all()  # otherwise each slot would write what the module has left in a buffer
+        open_files.before_forks()
     except (Exception, SystemExit) as error:  # an import can raise anything
         advice = "install it on this machine, or start the worker in the module's folder"
         advice = advice if isinstance(error, ImportError) else "correct the module, and start the worker again"

@@ -5,6 +5,7 @@ Such a handler usually saves a checkpoint, and exits with code 0. That must not 
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
 import _thread
 import contextlib
 import functools
@@ -23,9 +24,12 @@ OWN_HANDLER_S = 5.0  # how long a script may go on after its own handler; a lear
 
 def share_sigterm(end: Callable[[], None], note: Callable[[], None]) -> None:
     """Call `end` at SIGTERM. If the script has a handler, call `note` and that handler, and `end` later in a thread."""
-    learner, install, before = os.getpid(), signal.signal, signal.getsignal(signal.SIGTERM)
+    learner, install, before = os.getpid(), _signal.signal, signal.getsignal(signal.SIGTERM)
 
     def own(*_: Any) -> None:
+        if os.getpid() != learner:  # a forked child has inherited a handler that calls this one
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
         _tell_command()
         end()
 
@@ -48,7 +52,7 @@ def share_sigterm(end: Callable[[], None], note: Callable[[], None]) -> None:
         return install(number, functools.partial(note_and_call, handler) if is_new and number == signal.SIGTERM else handler)
 
     handle_sigterm(own)
-    signal.signal = install_with_note  # type: ignore[assignment]  # Python has no hook for a change of a handler
+    _signal.signal = install_with_note  # `signal.signal` calls this, also after `from signal import signal`
     if callable(before):
         signal.signal(signal.SIGTERM, before)
 

@@ -304,7 +304,7 @@ class WorkerNode:
         try:
             WorkerSlot(settings, slot.status, self.tls, ConcurrentTasks).serve()
         finally:
-            open_files.flush_all(close=True)
+            open_files.close_all()
 
     def _reap(self) -> None:
         """Handle the end of each child process that has ended since the last call."""

@@ -8,10 +8,13 @@ import io
 import os
 import stat
 import sys
+import weakref
+from typing import Any
 
 from plesio.processes import logs
 
 _owners: dict[int, object] = {}  # by id: the tasks' own streams for stdout or stderr, which would close these if freed
+_shared: weakref.WeakSet[object] = weakref.WeakSet()  # the files of `plesio worker --import`, which all slots inherit
 
 
 def mend_output() -> None:
@@ -29,14 +32,35 @@ def mend_output() -> None:
                 _owners[id(stream)] = stream
 
 
-def flush_all(close: bool = False) -> None:
-    """Flush all regular files that are open for writing. `close`: also close them, which completes a compressed file."""
-    objects = gc.get_objects()
-    kinds = set(map(type, objects))
-    for layer in io.TextIOBase, io.BufferedIOBase:
-        wanted = {kind for kind in kinds if issubclass(kind, layer)}
-        found = [x for x in objects if type(x) in wanted]
-        for file in sorted(found, key=lambda x: type(x).__module__ == "_io"):  # gzip's file before the one that it writes to
-            with contextlib.suppress(Exception):  # it may be closed, or have no descriptor
-                if file.writable() and stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-                    file.close() if close and file.fileno() > 2 else file.flush()
+def before_forks() -> None:
+    """Flush the open files, because each slot would write their buffers again. No slot closes these files."""
+    _shared.update(_flush_all())
+
+
+def close_all() -> None:
+    """At a slot's end, flush all files. Close the slot's own ones, because that completes a compressed file."""
+    for file in _flush_all():
+        with contextlib.suppress(Exception):
+            if file not in _shared and file.fileno() > 2:
+                file.close()
+
+
+def _flush_all() -> list[Any]:
+    """Flush all regular files that are open for writing. Return them; a wrapper comes before the file that it writes to."""
+    objects, flushed = gc.get_objects(), []
+    kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, (io.TextIOBase, io.BufferedIOBase))}
+    for file in sorted((x for x in objects if type(x) in kinds), key=_layer):
+        with contextlib.suppress(Exception):  # it may be closed, or have no descriptor
+            if file.writable() and stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+                file.flush()
+                flushed.append(file)
+    return flushed
+
+
+def _layer(file: Any) -> int:
+    """Return 0 for text, 1 for a buffer of a compressed file, 2 for a compressed file, and 3 for a plain file."""
+    if isinstance(file, io.TextIOBase):
+        return 0
+    if not isinstance(file, io.BufferedWriter | io.BufferedRandom):
+        return 2
+    return 3 if isinstance(file.raw, io.FileIO) else 1

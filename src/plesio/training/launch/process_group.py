@@ -38,7 +38,7 @@ from plesio.training.launch import gpus
 from plesio.training.launch.last_uploads import LONGEST_S, STILL_RECEIVING, LastDownloads, LastUploads
 from plesio.training.launch.local_ranks import LocalRanks, take_waits
 from plesio.training.launch.managed import REGIONAL, ManagedProcess
-from plesio.training.launch.recorded_errors import ShownWarnings, deleted, ended_late, error_of
+from plesio.training.launch.recorded_errors import ShownWarnings, deleted, ended_late, error_of, has_recorded_error
 from plesio.training.launch.waits import WaitReporter
 from plesio.wire import channel as wire
 from plesio.wire.handshake import Ticket
@@ -308,7 +308,7 @@ class ProcessGroup:
         at_end = (ended.code < 0 or regroups) and any(c.done and c.member == child.member for c in self.learners)
         log = self.run_dir / "logs" / f"{child.name}.log"
         may_restart = self.ranks.size == 1 and not (self.ending or self.stop_requested.is_set() or self.finished.is_set())
-        if ended.code == 0 and may_restart and Path(f"{log}{TERMINATED}").exists():
+        if may_restart and Path(f"{log}{TERMINATED}").exists() and not has_recorded_error(log):
             ended = msgspec.structs.replace(ended, code=-signal.SIGTERM)  # only the learner has got it, as from earlyoom
         earlier = [text for text in child.warnings if not text.startswith(m.ENDED_IN_REPLAY)]  # a restart may get further
         child.warnings = list(dict.fromkeys(earlier + logs.take_warnings(log)))
