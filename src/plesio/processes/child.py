@@ -146,7 +146,7 @@ def run(job: ProcessJob) -> None:
         else:
             ignore_sigterm()
             _call(job.spec.target)
-        if not terminated.is_set():  # a SIGTERM has not kept the script from reaching its last line
+        if not terminated.is_set():  # the script has reached its last line, so it needs no restart
             Path(job.log + TERMINATED).unlink(missing_ok=True)
         succeeded.set()
     except SystemExit as end:

@@ -1,4 +1,4 @@
-"""Lets plesio hear of SIGTERM in a learner, also if the script has its own handler.
+"""Lets plesio notice SIGTERM in a learner, even if the script has its own handler.
 
 Such a handler usually saves a checkpoint, and exits with code 0. That must not look like the end of the training.
 """
@@ -58,6 +58,6 @@ def share_sigterm(end: Callable[[], None], note: Callable[[], None]) -> None:
 
 
 def _tell_command() -> None:
-    """Leave a mark for the learner's command. It restarts the learner, unless it ends, too."""
+    """Create the file TERMINATED. The command then restarts this learner, unless the command is ending, too."""
     with contextlib.suppress(OSError, KeyError):
         open_private(os.environ[LOG_VARIABLE] + TERMINATED).close()

@@ -1,7 +1,7 @@
 # run: plesio run --learners 1 --name r FILE
 # prints: ...the run is finished...
 # never: restarting
-"""A forked child inherits a handler that calls plesio's. The child's SIGTERM is none of the learner."""
+"""A forked child inherits a handler that calls plesio's. SIGTERM to the child must not restart the learner."""
 
 import multiprocessing
 import signal

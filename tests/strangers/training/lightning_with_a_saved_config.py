@@ -2,7 +2,7 @@
 # prints: ...the module steps a scheduler in its batches...
 # prints: ...the run is finished...
 # never: Traceback
-"""As with LightningCLI, a callback saves the configuration once. After the first learner's death, its successor tests."""
+"""LightningCLI's callback saves the configuration once. The first learner dies; its successor calls `trainer.test`."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Keeps what tasks print and write. A slot serves many programs, and ends without the interpreter's clean-up."""
+"""Flushes what tasks print and write. A slot runs the tasks of many programs, and ends with `os._exit`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 
 from plesio.processes import logs
 
-_owners: dict[int, object] = {}  # by id: the tasks' own streams for stdout or stderr, which would close these if freed
+_owners: dict[int, object] = {}  # by id: tasks' streams for descriptor 1 or 2; freeing one would close that descriptor
 _shared: weakref.WeakSet[object] = weakref.WeakSet()  # the files of `plesio worker --import`, which all slots inherit
 
 

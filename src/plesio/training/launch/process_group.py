@@ -309,7 +309,7 @@ class ProcessGroup:
         log = self.run_dir / "logs" / f"{child.name}.log"
         may_restart = self.ranks.size == 1 and not (self.ending or self.stop_requested.is_set() or self.finished.is_set())
         if may_restart and Path(f"{log}{TERMINATED}").exists() and not has_recorded_error(log):
-            ended = msgspec.structs.replace(ended, code=-signal.SIGTERM)  # only the learner has got it, as from earlyoom
+            ended = msgspec.structs.replace(ended, code=-signal.SIGTERM)  # the learner got SIGTERM, but this command did not
         earlier = [text for text in child.warnings if not text.startswith(m.ENDED_IN_REPLAY)]  # a restart may get further
         child.warnings = list(dict.fromkeys(earlier + logs.take_warnings(log)))
         if child.learner and (ended.code == 0 or at_end or self.finished.is_set()):
