@@ -97,7 +97,9 @@ def may_replace(path: str) -> bool:
 
 def create_beside(path: str) -> str:
     """Create an empty file that can replace `path`, with its permissions. Return its name, which no other user can guess."""
-    mode, part = 0o666, f"{path}.{secrets.token_hex(3)}.part"
+    folder, name = os.path.split(path)
+    name = name.encode(errors="ignore")[:200].decode(errors="ignore")  # a name can have at most 255 bytes
+    mode, part = 0o666, os.path.join(folder, f"{name}.{secrets.token_hex(3)}.part")
     with contextlib.suppress(OSError):
         mode = os.stat(path).st_mode & 0o777 | stat.S_IWUSR
     Path(part).touch(mode, exist_ok=False)

@@ -114,6 +114,27 @@ def test_copies_stay_equal_although_a_codec_rounds_them_differently(tmp_path: Pa
 
 
 @slow
+@pytest.mark.parametrize("script", ["fsdp 0", "pipeline 1", "fsdp 1-exits", "pipeline 0-exits", "fsdp 1-stops"])
+def test_sigterm_to_one_rank_does_not_finish_the_run(tmp_path: Path, script: str) -> None:
+    words = f"run --name r --learners 1 --ranks 2 {SCRIPT} {script.replace(' ', ' --sigterm ')} --epochs 4"
+    assert "restarting it" in run(tmp_path, words)
+    assert json.loads((tmp_path / "runs/r/summary.json").read_text())["tokens"] == 800
+
+
+@slow
+def test_a_run_waits_for_the_preempted_machine_of_a_rank(tmp_path: Path) -> None:
+    address, script = f"127.0.0.1:{free_port()}", f"--token-file token {SCRIPT} pipeline --sigterm command --epochs 4"
+    join = f"join {address} --name learner-0 --rank 1 --synchronizer-token-file runs/r/synchronizer-token {script}"
+    words = f"run --name r --learners 1 --ranks 2 --rank 0 --listen {address} {script}"
+    with background.plesio(tmp_path, words, "learner-0 waits for rank 1") as command:
+        run(tmp_path, join)
+        wait_for(lambda: "restarting it" in command.text(), "rank 0 is restarted", WAIT_S)
+        run(tmp_path, join)
+        command.expect_end(0)
+    assert json.loads((tmp_path / "runs/r/summary.json").read_text())["tokens"] == 800
+
+
+@slow
 def test_ranks_on_several_commands_wait_for_each_other_and_say_so(tmp_path: Path) -> None:
     address, script = f"127.0.0.1:{free_port()}", f"--token-file token {SCRIPT} pipeline"
     join = f"join {address} --name learner-0 --rank 1"

@@ -4,6 +4,7 @@ import argparse
 import contextlib
 import os
 import signal
+import sys
 import time
 from pathlib import Path
 
@@ -24,6 +25,7 @@ parser.add_argument("--link", default="none")
 parser.add_argument("--pause", type=float, default=0.0)
 parser.add_argument("--stop-at", type=int, default=0, help="in this step, stop the run as Ctrl-C does")
 parser.add_argument("--mistake", default="")
+parser.add_argument("--sigterm", default="", help="who gets it, and how the script handles it, e.g. 1-exits")
 parser.add_argument("--additive", action="store_true")
 args = parser.parse_args()
 
@@ -108,7 +110,20 @@ evaluate = None if args.form == "torch-pipeline" else held_out
 model, optimizer, loader = run.prepare(model, optimizer, loader, evaluate=evaluate)
 if args.mistake == "speeds":  # a busy machine causes this at random
     type(run._engine.arrivals).speed = lambda *_: 0.1**run.rank
+victim, _, handling = args.sigterm.partition("-")
+has_signal = torch.zeros(1)
+if handling:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0) if handling == "exits" else has_signal.add_(1))
 for epoch in range(args.epochs):
+    if epoch == 1 and (victim, run.rank) in (("0", 0), ("1", 1), ("command", 1)) and not Path("signalled").exists():
+        Path("signalled").touch()
+        os.kill(parent(os.getppid()) if victim == "command" else os.getpid(), signal.SIGTERM)
+        while not run._engine.exit_requested:
+            time.sleep(0.01)
+    if handling == "stops":
+        dist.all_reduce(has_signal, group=run.group)
+        if has_signal:
+            break
     if args.epochs > 100:  # the test says when to end; all ranks must see that in the same epoch
         dist.broadcast(enough := torch.tensor(ends_before(epoch)), 0, group=run.group)
         if enough:

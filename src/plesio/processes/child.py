@@ -164,8 +164,18 @@ def run(job: ProcessJob) -> None:
             print(WORKER_KILLED, file=sys.stderr, flush=True)
             os.kill(os.getpid(), signal.SIGKILL)
         _write_error(job.log + ".error", error, trace)  # the file must exist before the log contains the traceback
-        traceback.print_exception(type(error), error, trace)
+        _report(error.with_traceback(trace))
         raise SystemExit(1) from None
+
+
+def _report(error: Exception) -> None:
+    """Call `sys.excepthook`, as Python does. A script's own hook may log the error, or send it to a service."""
+    try:
+        sys.excepthook(type(error), error, error.__traceback__)
+    except SystemExit:  # the process has failed, whichever exit code the hook chooses
+        pass
+    except Exception:  # Python prints the script's error, too
+        traceback.print_exc()
 
 
 def _run_module(name: str) -> None:

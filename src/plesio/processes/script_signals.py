@@ -11,6 +11,7 @@ import contextlib
 import functools
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -20,6 +21,7 @@ from plesio.processes.launcher import TERMINATED, terminated
 from plesio.processes.logs import LOG_VARIABLE, open_private
 
 OWN_HANDLER_S = 5.0  # how long a script may go on after its own handler; a learner is killed 10 s after SIGTERM
+_settled = threading.Event()  # set when a further SIGTERM must not change whether this process is restarted
 
 
 def share_sigterm(end: Callable[[], None], note: Callable[[], None]) -> None:
@@ -30,7 +32,7 @@ def share_sigterm(end: Callable[[], None], note: Callable[[], None]) -> None:
         if os.getpid() != learner:  # a forked child has inherited a handler that calls this one
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
-        _tell_command()
+        _ask_for_restart()
         end()
 
     def end_later() -> None:
@@ -40,7 +42,7 @@ def share_sigterm(end: Callable[[], None], note: Callable[[], None]) -> None:
     def note_and_call(handler: Callable[..., Any], *arguments: Any) -> Any:
         if os.getpid() == learner and not terminated.is_set():
             terminated.set()
-            _tell_command()
+            _ask_for_restart()
             note()
             with contextlib.suppress(RuntimeError):  # the interpreter is already ending
                 _thread.start_new_thread(end_later, ())  # `threading` takes locks that the interrupted code may hold
@@ -57,7 +59,18 @@ def share_sigterm(end: Callable[[], None], note: Callable[[], None]) -> None:
         signal.signal(signal.SIGTERM, before)
 
 
-def _tell_command() -> None:
+def _ask_for_restart() -> None:
     """Create the file TERMINATED. The command then restarts this learner, unless the command is ending, too."""
     with contextlib.suppress(OSError, KeyError):
-        open_private(os.environ[LOG_VARIABLE] + TERMINATED).close()
+        if not _settled.is_set():
+            open_private(os.environ[LOG_VARIABLE] + TERMINATED).close()
+
+
+def settle_restart(any_rank: Callable[[bool], bool]) -> bool:
+    """Ask for a restart if any rank of the group has done so, and return whether one has. Later signals change nothing."""
+    _settled.set()
+    path = os.environ.get(LOG_VARIABLE, "") + TERMINATED
+    if restarts := any_rank(os.path.exists(path)):
+        with contextlib.suppress(OSError):
+            open_private(path).close()
+    return restarts

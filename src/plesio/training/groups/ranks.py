@@ -20,7 +20,8 @@ import torch
 
 from plesio.errors import UserError, WireError
 from plesio.processes import logs
-from plesio.processes.launcher import SEED_VARIABLE, succeeded
+from plesio.processes.launcher import SEED_VARIABLE, succeeded, terminated
+from plesio.processes.script_signals import OWN_HANDLER_S, settle_restart
 from plesio.training.core.names import OWN
 from plesio.training.groups import messages as m
 from plesio.training.groups.activations import decode_tensors
@@ -62,7 +63,7 @@ class Ranks:
         self._counts: Counter[str] = Counter()
         self._run_link: CallLink | None = None
         self._left = {other: asyncio.Event() for other in self.others}
-        self._ended = self._failed = False
+        self._ended = self._failed = self._terminated = False
 
     def start(self, host: str, secret: str) -> m.Meeting:
         """Wait until the group is complete, and connect to all its ranks. `host`: where to listen.
@@ -193,6 +194,8 @@ class Ranks:
                 if not wait:
                     return -1, None
                 for other in (other for other, _ in wanted if (other, ENDED) in self._mail):
+                    if self._mail[other, ENDED]:
+                        self._restart(f"has lost rank {other}, which has got SIGTERM")
                     raise UserError(f"the script of rank {other} has ended, but rank {self.rank} goes on; {SAME_CALLS}")
                 self._arrived.wait()
             raise self._error
@@ -231,14 +234,29 @@ class Ranks:
         """Ask rank 0 to end the scripts of the group. A signal handler may call this."""
         self.thread.call(lambda: self.thread.spawn(self.links[0].call(m.Ping(stops=True))))
 
-    def end_script(self) -> None:
-        """Wait until the scripts of all ranks have ended."""
+    def end_script(self) -> bool:
+        """Wait until the scripts of all ranks have ended. Return whether SIGTERM has ended them early."""
         if not self._ended:
             self._ended = True
-            for other in self.others:
-                self.send(other, ENDED, bytes)
-            for other in self.others:
-                self.take([(other, ENDED)])
+            self._terminated = settle_restart(self._exchange_ends)
+        return self._terminated
+
+    def _exchange_ends(self, is_terminated: bool) -> bool:
+        """Return whether any rank has got SIGTERM. After a script's own handler, the others may be stuck in a collective."""
+        all_ended = threading.Event()
+
+        async def limit_wait() -> None:
+            await asyncio.sleep(2 * OWN_HANDLER_S)
+            if not all_ended.is_set():
+                self._restart("has got SIGTERM, but the other ranks have not ended")
+
+        if terminated.is_set():
+            self.thread.call(lambda: self.thread.spawn(limit_wait()))
+        for other in self.others:
+            self.send(other, ENDED, lambda: b"SIGTERM" * is_terminated)
+        of_others = [self.take([(other, ENDED)])[1] for other in self.others]
+        all_ended.set()
+        return is_terminated or any(of_others)
 
     def at_exit(self) -> None:
         """End together with the other ranks. If the script has failed because a rank has died, start again instead."""

@@ -307,7 +307,7 @@ class ProcessGroup:
             self._report_end(s.ProcessEnded(child.name, child.incarnation, reason))
         at_end = (ended.code < 0 or regroups) and any(c.done and c.member == child.member for c in self.learners)
         log = self.run_dir / "logs" / f"{child.name}.log"
-        may_restart = self.ranks.size == 1 and not (self.ending or self.stop_requested.is_set() or self.finished.is_set())
+        may_restart = not (self.ending or self.stop_requested.is_set() or self.finished.is_set())
         if may_restart and Path(f"{log}{TERMINATED}").exists() and not has_recorded_error(log):
             ended = msgspec.structs.replace(ended, code=-signal.SIGTERM)  # the learner got SIGTERM, but this command did not
         earlier = [text for text in child.warnings if not text.startswith(m.ENDED_IN_REPLAY)]  # a restart may get further
