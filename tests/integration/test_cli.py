@@ -235,7 +235,7 @@ def test_pushes_have_the_size_that_the_codec_predicts(tmp_path: Path) -> None:
     text = "byrole(norms=bf16, rest=powersgd(1)+int8)"
     words = ["run", "--json", "--name", "r", "--strategy", "localsgd", "--every", "4", "--start-rounds", "5"]
     done = plesio(*words, "--codec", text, str(GOOD), cwd=tmp_path, code=0)
-    assert "and also the gradients of the first rounds" in done.stderr
+    assert "and sends the gradients of the first rounds as int8" in done.stderr
     summary = json.loads(done.stdout)
     assert summary["units"]["applied"] == 64 and summary["val_loss"] < summary["val_loss_start"]
     model = load_file(tmp_path / "runs" / "r" / "model.safetensors")

@@ -194,7 +194,7 @@ def test_batches_that_a_restore_has_added_to_another_journal_are_refused(postgre
             postgres.sql("INSERT INTO plesio_blobs VALUES ('mixed', 7, 'from the backup')")
             with pytest.raises(UserError, match="its entry 1 is followed by entry 7"):
                 await store.read(0)
-            with pytest.raises(UserError, match="is damaged: it has a batch 7"):
+            with pytest.raises(UserError, match="is damaged: the table plesio_blobs has batch 7"):
                 await opened(stack, postgres.url, "mixed")
 
     asyncio.run(scenario())

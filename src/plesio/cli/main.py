@@ -17,6 +17,7 @@ from plesio.cli import runs as pool_runs
 from plesio.cli.demo.command import demo
 from plesio.cli.options import (
     RANKS_HELP,
+    SHORT_HELP,
     TLS_HELP,
     AsJson,
     OwnRanks,
@@ -38,10 +39,8 @@ from plesio.processes.terminal import queued_stderr, stop_on_hangup
 from plesio.version import VERSION
 from plesio.wire.addresses import is_loopback
 
-app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
-LISTEN_HELP = (
-    "HOST:PORT for the coordinator; the synchronizer takes PORT + 1. With 0.0.0.0:7700, other machines can join."
-)
+app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, context_settings=SHORT_HELP)
+LISTEN_HELP = "HOST:PORT for the coordinator; the synchronizer takes PORT + 1. With 0.0.0.0:7700, other machines can join."
 STRATEGY_HELP = (
     "When learners exchange their work; `plesio strategies` lists all. With settings: 'decoupled(every=16, k=2)'. To change "
     "it during the run: 'sync until tokens=200k; decoupled'. From a file: plan.toml or plan.py:NAME. "

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from plesio.pool.client import Client
 
 POOL = Path("runs/pool")
+SHORT_HELP = {"help_option_names": ["--help", "-h"]}
 TLS_HELP = "CERT,KEY,CA: encrypt and authenticate every connection. `plesio cert` makes the files."
 
 
@@ -105,8 +106,9 @@ def client_maker(
 ) -> Callable[[], Client]:
     """Return a function that connects to the pool at address `to`. If `to` is None, return the function `local`.
 
-    `option`: the command's option for `to`, e.g. '--on'. `local`: connects to a pool on this machine. Raises UserError if
-    the options do not fit together.
+    `option`: the name of the command-line option that sets `to`, e.g. '--on'. `local`: connects to a pool on this machine.
+
+    Raises UserError if `to` is given without `token_file`, or if `token_file` or `tls` is given without `to`.
     """
     if to is None:
         if token_file is not None or tls is not None:

@@ -125,7 +125,7 @@ class PostgresStore:
                 )
         await self._read_head()
         if stray := await self._run(STRAY_BLOB):
-            raise self._damaged(f"it has a batch {stray[0][0]} that its row in plesio_heads does not count")
+            raise self._damaged(f"the table plesio_blobs has batch {stray[0][0]}, but plesio_heads has no record of it")
 
     async def head(self) -> Head:
         return (await self._read_head())[0]

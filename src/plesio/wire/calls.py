@@ -147,7 +147,7 @@ async def connect(
     host: str, port: int, token: str, tls: Tls | None, protocol: CallProtocol, handle: Handler = refuse, role: str = "",
     on_note: OnNote | None = None,
 ) -> CallLink:  # fmt: skip
-    """Connect to a server. `role`: replaces that of the protocol. Raises WireError."""
+    """Connect to a server. `role`: the role to connect with; by default `protocol.role`. Raises WireError."""
     early: list[tuple[Any, ...]] = []
     role = role or protocol.role
     try:

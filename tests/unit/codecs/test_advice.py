@@ -32,7 +32,7 @@ def test_a_coarse_codec_encodes_changes_only_and_the_user_is_told(
     assert (made.uplink, made.gradient_uplink, made.downlink) == (codec, "int8", "int8")
     assert [made.uplink_of(kind) for kind in ("replicated", "served", "local")] == ["int8", "int8", codec]
     message = capsys.readouterr().err
-    assert "versions, so plesio sends versions as int8, and also the gradients of the first rounds" in message
+    assert "versions, so plesio sends versions as int8, and sends the gradients of the first rounds as int8" in message
     assert spec(codec, "localsgd", start_rounds=0).gradient_uplink == ""
     assert "gradients" not in capsys.readouterr().err
 

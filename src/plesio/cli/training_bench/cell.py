@@ -94,7 +94,10 @@ def run_cell(method: TrainingMethod, mbps: float, conditions: Conditions, folder
 
 @contextlib.contextmanager
 def network(mbps: float, learners: int, round_trip_s: float = 0.0) -> Iterator[Machines | None]:
-    """Simulate a machine for each learner. Without a limit, all learners run directly on this computer; yield None."""
+    """Yield a simulated machine for each learner, with links of `mbps` Mbit/s.
+
+    If `mbps` is 0, yield None: the learners then run directly on this computer.
+    """
     if not mbps:
         yield None
         return

@@ -1,4 +1,7 @@
-"""The interfaces of scheduling policies. A policy may have a state, but it uses neither a clock nor a random generator."""
+"""The interfaces of scheduling policies.
+
+A policy may have a state, but it must be deterministic. It reads no clock, and computes any random choice from a seed.
+"""
 
 from __future__ import annotations
 

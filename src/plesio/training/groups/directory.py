@@ -137,7 +137,7 @@ class Directory:
             return self._met.pop(link)
         if absent := [rank for rank in range(self.ranks) if rank not in group()]:
             options = " ".join(f"--rank {rank}" for rank in absent)
-            return m.Meeting(f"{_ranks(absent)}; start it with `plesio join ... --name {request.learner} {options}`")
+            return m.Meeting(f"{_ranks(absent)}; run `plesio join ... --name {request.learner} {options}`")
         option = f"--synchronizer-token-file {m.TOKEN_FILE}"
         return m.Meeting(f"the synchronizer of {_ranks(self._without_owner())}; add `{option}` to that `plesio join`")
 

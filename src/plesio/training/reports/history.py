@@ -242,7 +242,7 @@ def _rolled_back(history: RunHistory, event: Event) -> None:
     resumed, history.resuming = history.resuming and not rounds, False
     if event.get("planned") or resumed:
         return
-    undone = f"; {rounds} rounds were rolled back, {count(event['returned'])} units were returned"
+    undone = f"; rounds rolled back: {rounds}, units returned: {count(event['returned'])}"
     if not event.get("with_learners"):
         _add_fault(history, ObservedFault(event["unix_s"], "synchronizer", f"was lost{undone}"))
     elif history.faults and history.faults[-1].learner and history.faults[-1].recovered_s is None:

@@ -60,7 +60,7 @@ class SpanLog:
 
 
 def read_spans(run_dir: Path) -> Iterator[Line]:
-    """Yield all reports of a run, the oldest first. Ignores damaged lines."""
+    """Yield the lines of the run's two span files, the oldest first. Ignores damaged lines."""
     for path in (run_dir / OLDER, run_dir / FILE):
         if not path.exists():
             continue

@@ -60,7 +60,7 @@ def advise(text: str, schedule: Schedule) -> Advice:
     message = f"pushes use {text!r}, but it is too coarse for model versions, so plesio sends versions as {FALLBACK}"
     gradients_first = {strategy.kind == "local" for strategy in strategies} == {False, True}
     if gradients_first:
-        message += ", and also the gradients of the first rounds"
+        message += f", and sends the gradients of the first rounds as {FALLBACK}"
     last = FALLBACK if strategies[-1].kind == "local" else ""
     if last:
         message += f"; each learner's last push is {last}, too"

@@ -287,10 +287,10 @@ class Synchronizer:
         return await self._in_thread(self._packed_state, frozen)
 
     def _packed_state(self, frozen: bool = True) -> bytes:
-        """Return the newest version as a compressed state file, for a learner that joins. `frozen`: see `send_state`.
+        """Return the newest version as a compressed state file, for a learner that joins.
 
-        The compression is lossless. The errors of a lossy codec would stay in the learner's model for ever, because later
-        versions contain only changes.
+        `frozen`: whether the file includes the frozen parameters. The compression is lossless, because later versions
+        contain only changes: the errors of a lossy codec would stay in the learner's model for ever.
         """
         assert self.outer.layout is not None
         return compress(self.outer.dense(frozen), self.outer.layout.dtype.itemsize)

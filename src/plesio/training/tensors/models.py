@@ -33,11 +33,12 @@ _OF_MODEL = re.compile(r"@([0-9]{1,4}):(.*)", re.DOTALL)
 class ModelTensors(NamedTuple):
     """The tensors of all models, by name. The names of the second model begin with '@1:', those of the third with '@2:'.
 
-    `trained`: parameters that learners synchronize. `kept`: buffers and frozen parameters; see tensors/buffers.py.
-    `aliases`: further names of the same tensors, such as the names of tied weights, each with the tensor's first name.
+    `trained`: parameters that learners synchronize.
+    `kept`: buffers and frozen parameters; see tensors/buffers.py.
+    `aliases`: maps each further name of a tensor to its first name. Tied weights, for example, have several names.
     `untrained`: the names in `trained` that belong to a model without an optimizer, such as a target network.
     `sparse`: the names in `trained` whose gradients are sparse.
-    `inert`: the ids of the parameters in `kept` that never get a gradient. An optimizer may have them.
+    `inert`: the ids of the parameters in `kept` that never get a gradient. They can still belong to an optimizer.
     """
 
     trained: dict[str, Tensor]
