@@ -108,6 +108,12 @@ def test_a_script_that_does_not_divide_its_model_gets_a_warning(tmp_path: Path) 
 
 
 @slow
+def test_a_script_that_tests_its_local_rank_gets_a_warning(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT.read_text() + "if int(os.environ['LOCAL_RANK']) == 0:\n    print('done')\n")
+    assert "LOCAL_RANK is 0 in all ranks" in run(tmp_path, "run --name r --learners 1 --ranks 2 train.py pipeline")
+
+
+@slow
 def test_copies_stay_equal_although_a_codec_rounds_them_differently(tmp_path: Path) -> None:
     run(tmp_path, f"run --name r --learners 1 --ranks 2 --strategy sync --codec int4 {SCRIPT} tp")
     assert torch.equal(torch.load(tmp_path / "output-0-0.pt"), torch.load(tmp_path / "output-0-1.pt"))

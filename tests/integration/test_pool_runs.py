@@ -87,6 +87,17 @@ def test_a_run_trains_on_the_pool_beside_other_tasks_and_can_be_fetched(pool: Po
     assert [x.stat().st_mode & 0o077 for x in (pool.folder / "code", copy / "follow-token", copy / "journal.db")] == [0] * 3
 
 
+@pytest.mark.slow
+def test_a_run_does_not_find_the_files_of_an_earlier_run(pool: PoolCommand, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RATE", "0.5")
+    (pool.code / "caches.py").write_text("import os\nos.getenv('RATE')\nopen('cache', 'x').close()\nimport tiny\n")
+    for name in "caches", "caches-again":
+        run = pool.command("run", "--on", str(pool.folder), "--name", name, "--learners", "1", "caches.py")
+        _, words = run.communicate(timeout=180)
+        assert run.returncode == 0 and "the code reads RATE, but learners on a pool do not get" in words, words
+        assert len(list(pool.folder.glob(f"members/{name}/code/*/cache"))) == 1
+
+
 def test_the_warnings_of_a_learner_reach_the_command_and_the_report(pool: PoolCommand) -> None:
     """The run has two limits. It reaches that of tokens in the first of the script's three epochs."""
     shutil.copy(SCRIPTS / "initializes_late.py", pool.code)

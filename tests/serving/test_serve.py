@@ -357,6 +357,16 @@ def test_replicas_never_answer_from_two_models_side_by_side(tmp_path: Path) -> N
         wait_for(lambda: f"now serving version {new['version']}" in served.terminal.text(), "it says so", WAIT_S)
 
 
+@pytest.mark.slow
+def test_a_replica_flushes_its_open_files_when_the_server_ends(tmp_path: Path) -> None:
+    (tmp_path / "logged.py").write_text("log = open('requests', 'a')\ndef answer(text):\n    return log.write(text)\n")
+    with serve(tmp_path, "logged.py:answer") as served:
+        assert served.ask("/predict", "hello")[0] == 200
+        served.terminal.process.terminate()
+        assert served.terminal.process.wait(WAIT_S) == 0
+    assert (tmp_path / "requests").read_text() == "hello"
+
+
 def test_samples_come_from_the_whole_file(tmp_path: Path) -> None:
     (tmp_path / "samples").write_text("0\n" * 100 + "1\n" * 100)
     assert set(_read_samples(tmp_path / "samples")) == {b"0", b"1"}

@@ -23,7 +23,7 @@ from plesio.pool.client import Client, connect
 from plesio.pool.client.functions import from_anywhere, name_of
 from plesio.pool.client.notices import say
 from plesio.pool.core import failures
-from plesio.pool.worker.copies import versions_here
+from plesio.pool.worker.copies import differing, versions_here
 
 BATCH, PART_RECORDS = 64, 100_000
 PROGRESS_S = 0.2  # seconds between two reports of the progress
@@ -125,9 +125,11 @@ def map_records(
             if retry_failed and output.completed.dead:
                 run.retry(run.checked(call, ({}, {})), sort_by_length)
                 resumed_from -= dead_before
-    elif source.name == "-":
-        for _ in _explained(source.read_again(output.completed.next, batch), lambda: "stdin cannot be read"):
-            pass
+    else:
+        _warn_of_edits(stages, output.completed.versions)
+        if source.name == "-":
+            for _ in _explained(source.read_again(output.completed.next, batch), lambda: "stdin cannot be read"):
+                pass
     seconds = time.monotonic() - began_s
     done = output.completed
     rate = (done.records - resumed_from) / seconds
@@ -135,6 +137,12 @@ def map_records(
     if progress is None:
         _warn(summary, Path(out))
     return summary
+
+
+def _warn_of_edits(stages: list[MapStage], used: tuple[work.Versions, ...]) -> None:
+    for stage, versions in zip(stages, used, strict=False):
+        if edited := differing(versions, versions_here(stage.fn)):
+            say(f"warning: the results are from before {edited} was edited; --restart applies the new code")
 
 
 def _warn(summary: Summary, out: Path) -> None:

@@ -7,7 +7,6 @@ import os
 import re
 import secrets
 import socket
-import time
 from pathlib import Path
 from typing import Literal
 
@@ -27,9 +26,9 @@ from plesio.pool.address import (
     check_disk,
     folder_lock,
     reachable_host,
-    running_pool,
     start_ticks,
     usable_cores,
+    wait_for_embedded,
     withdraw,
 )
 from plesio.pool.host import PoolHost
@@ -40,7 +39,6 @@ from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.wire import token_file as tokens
 from plesio.wire.tls import load
 
-EMBEDDED_S = 5.0  # an embedded pool ends shortly after its last client; wait this long for it
 HTTP_TOKEN = "http-token"  # name of the file, in the pool's folder, with the token of the HTTP interface
 
 
@@ -151,10 +149,7 @@ def _read_store(store: str | None, standby: bool, folder: Path) -> str:
 
 def _check_free(folder: Path, given_folder: Path) -> None:
     """Raise UserError if a pool already runs in the folder. `given_folder`: the folder as the user wrote it."""
-    until_s = time.monotonic() + EMBEDDED_S
-    while (pool := running_pool(folder)) is not None and pool.embedded and time.monotonic() < until_s:
-        time.sleep(0.05)
-    if pool is not None:
+    if (pool := wait_for_embedded(folder)) is not None:
         advice = f"end it with `kill {pool.pid}`"
         if pool.embedded:
             advice = "a program has started it with plesio.connect(); end that program and run `plesio up` before it"

@@ -218,7 +218,8 @@ class RunFlow(DefaultFlowCallback):
             state.global_step -= 1
             return control
         self.stepped = True
-        state.epoch = min(self.epochs, state.epoch)  # a fast learner gets more batches than the Trainer expects
+        highest = self.epochs if kwargs["train_dataloader"].end_of_dataloader else self.epochs - 1e-6
+        state.epoch = min(highest, state.epoch)  # a fast learner gets more batches than the Trainer expects
         self._follow_stop(control, after_epoch=False)
         self._apply(args, state, control, sys.maxsize)
         counts_steps = args.max_steps > 0 or args.num_train_epochs % 1

@@ -8,6 +8,7 @@ import os
 import socket
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
@@ -23,6 +24,7 @@ SOCKET = "socket"  # the pool's Unix socket, in the same folder; it is three tim
 LEADER = "leader"  # the file that names the leader of a pool whose journal is in a database, see standby.py
 BACKLOG = 128
 QUIET_S = 5.0  # a process that has waited this long for the lock of a folder says so
+EMBEDDED_S = 5.0  # an embedded pool ends shortly after its last client; wait this long for it
 MIN_FREE_BYTES = 1 << 18  # a disk with less free space than this counts as full
 MAX_PATH_BYTES = 100  # if the path of the Unix socket would be longer, the pool uses only TCP
 
@@ -132,6 +134,52 @@ def folder_lock(folder: Path) -> Iterator[None]:
             yield
         finally:
             fcntl.flock(lock, fcntl.LOCK_UN)  # if another thread has forked, the child would keep the lock
+
+
+class Programs(set[object]):
+    """The connections of a pool's programs. After the last one has closed, `folder` stays locked; see `is_ending`."""
+
+    def __init__(self, folder: Path | None) -> None:
+        self._folder, self._held = folder, contextlib.ExitStack()
+
+    def add(self, connection: object) -> None:
+        super().add(connection)
+        self._held.close()
+
+    def discard(self, connection: object) -> None:
+        if self._folder is not None and self == {connection}:
+            with contextlib.suppress(OSError):  # a file instead of the lock would disturb a program that deletes the folder
+                self._held.enter_context(_locked(self._folder, fcntl.LOCK_EX))
+        super().discard(connection)
+
+
+def is_ending(folder: Path) -> bool:
+    """Return whether the last program has left the embedded pool in this folder."""
+    try:
+        with _locked(folder, fcntl.LOCK_SH):
+            return False
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+
+
+@contextlib.contextmanager
+def _locked(folder: Path, mode: int) -> Iterator[None]:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def wait_for_embedded(folder: Path) -> RunningPool | None:
+    """Give an embedded pool in this folder some time to end. Return the pool that then runs there."""
+    until_s = time.monotonic() + EMBEDDED_S
+    first = pool = running_pool(folder)
+    while pool == first and pool is not None and pool.embedded and time.monotonic() < until_s:
+        time.sleep(0.02)
+        pool = running_pool(folder)
+    return pool
 
 
 def disk_problem(folder: Path) -> str:

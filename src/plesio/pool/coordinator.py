@@ -25,6 +25,7 @@ from plesio.journal.journal import Compaction, Journal
 from plesio.journal.lease import Candidate
 from plesio.journal.urls import store_of
 from plesio.pool import protocol as m
+from plesio.pool.address import Programs
 from plesio.pool.core import coordinator as core
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
@@ -92,7 +93,7 @@ class PoolCoordinator:
         self.journal_id = ""  # only a journal in a database has one
         self.stored = StoredShares(shares_in(folder), self.journal) if self.shared else None
         self.segments = Segments(self.stored or shares_in(folder))
-        self.programs: set[wire.Channel] = set()  # channels of the clients that are not tasks of this pool
+        self.programs = Programs(folder if embedded else None)  # channels of the clients that are not tasks of this pool
         self.transfers = SegmentService(self.segments.shares, sync == "full")
         self.inbox: list[s.Stimulus] = []
         self.questions: list[tuple[wire.Channel, m.Query]] = []

@@ -23,7 +23,7 @@ import msgspec
 from plesio.errors import PlesioError
 from plesio.processes import logs
 from plesio.processes.child import ProcessJob
-from plesio.processes.launcher import STOP_SIGNAL, UNKILLABLE_S, Exit, ProcessSpec
+from plesio.processes.launcher import STOP_SIGNAL, TERMINATED, UNKILLABLE_S, Exit, ProcessSpec
 from plesio.processes.restarts import RestartPolicy
 from plesio.processes.zygote_link import ZygoteLink, open_link
 
@@ -40,9 +40,9 @@ def _readable(data: bytes) -> BinaryIO:
 class _Running:
     """A running process: its pid, and the function that sends it signals."""
 
-    def __init__(self, spec: ProcessSpec, send: Callable[[int], None]) -> None:
-        self.name = spec.name
-        self.stop_signal = signal.SIGTERM if spec.script else STOP_SIGNAL
+    def __init__(self, job: ProcessJob, send: Callable[[int], None]) -> None:
+        self.name, self.log = job.spec.name, job.log
+        self.stop_signal = signal.SIGTERM if job.spec.script else STOP_SIGNAL
         self.send = send
         self.pid: int | None = None
         self.ended = asyncio.Event()
@@ -88,7 +88,8 @@ class LocalLauncher:
     async def stop(self, id: str, grace_s: float) -> None:
         if not (process := self._running.get(id)):
             return
-        process.send(process.stop_signal)
+        if not os.path.exists(process.log + TERMINATED):  # a second SIGTERM could kill a script while its handler saves
+            process.send(process.stop_signal)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 await process.ended.wait()
@@ -140,7 +141,7 @@ class LocalLauncher:
                 await self._zygote.close()
             self._zygote = await open_link(self._log_dir / "zygote.log", self._report, self._modules)
         zygote = self._zygote
-        process = _Running(job.spec, lambda signum: zygote.signal(id, signum))
+        process = _Running(job, lambda signum: zygote.signal(id, signum))
         self._running[id] = process
         try:
             process.pid = await zygote.fork(id, job)
@@ -164,7 +165,7 @@ class LocalLauncher:
             with contextlib.suppress(ProcessLookupError):
                 child.send_signal(signum)
 
-        self._running[id] = _Running(job.spec, send)
+        self._running[id] = _Running(job, send)
         self._running[id].pid = child.pid
         wait = asyncio.create_task(self._wait(id, child))
         self._waits.add(wait)

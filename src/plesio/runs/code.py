@@ -2,7 +2,7 @@
 
 Files that git ignores are left out. Outside of a repository, so are hidden files, virtual environments and the folder
 `runs`. plesio's own folders, tokens and private keys in PEM format are left out everywhere, even if git tracks them.
-Each machine unpacks the code once. It refuses an archive with a link, or with a file outside the folder.
+Each machine unpacks the code once for each run. It refuses an archive with a link, or with a file outside the folder.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from pathlib import Path, PurePosixPath
 
 from plesio import permissions
 from plesio.errors import UserError, WireError
+from plesio.processes import variables
 
 MAX_BYTES = 64 << 20
 MAX_FILES = 20_000
@@ -46,9 +47,10 @@ PRIVATE_KEY = re.compile(
 def pack(folder: Path, token: str = "", say: Callable[[str], None] = lambda words: None) -> tuple[str, bytes]:
     """Return (digest, packed folder). The digest depends only on names, modes and contents of the files.
 
-    `token`: the pool's token, whose file is left out under any name. `say`: gets a line for each secret or link left out.
+    `token`: the pool's token, whose file is left out under any name. `say`: gets a line for each secret or link left out,
+    and a warning if the code reads one of this process's environment variables.
     """
-    buffer, total = io.BytesIO(), 0
+    buffer, total, read = io.BytesIO(), 0, set[str]()
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.PAX_FORMAT) as archive:
         for count, path in enumerate(_find_code(folder, token, say), 1):
             total += path.stat().st_size
@@ -62,6 +64,10 @@ def pack(folder: Path, token: str = "", say: Callable[[str], None] = lambda word
             info = tarfile.TarInfo(path.relative_to(folder).as_posix())
             info.size, info.mode = len(content), 0o755 if os.access(path, os.X_OK) else 0o644
             archive.addfile(info, io.BytesIO(content))
+            read |= variables.read_by([content] if path.suffix in (".py", ".yaml") else [])
+    if names := ", ".join(sorted(read & os.environ.keys())):
+        advice = "pass such values as arguments, or set them for the workers"
+        say(f"warning: the code reads {names}, but learners on a pool do not get this command's environment; {advice}")
     data = buffer.getvalue()
     return hashlib.sha256(data).hexdigest(), data
 

@@ -59,10 +59,9 @@ def learner(membership: dict[str, object]) -> list[str]:
 
 def _run_learner(member: Membership) -> list[str]:
     slot, tls = context.slot(), context.tls()
-    work_folder = Path(slot.logs).parent
-    folder = work_folder / "members" / member.run
+    folder = Path(slot.logs).parent / "members" / member.run
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    code_folder = code.unpack_once(member.digest, work_folder / "code", _fetch)
+    code_folder = code.unpack_once(member.digest, folder / "code", _fetch)  # a run must not find the files of another run
     token_file = folder / "token"
     tokens.write(token_file, slot.token)
     (joined := folder / f"joined-{member.name}").mkdir(exist_ok=True)

@@ -28,6 +28,7 @@ from plesio.training.launch import gpus
 from plesio.wire import tls as tls_files
 from plesio.wire.addresses import HostPort, LeaderFile, split
 
+FLUSH_S = 2.0  # how long a replica that must end gets to flush its open files
 TARGET = "plesio.serving.replica:main"
 TOKEN_VARIABLE = "PLESIO_REPLICA_TOKEN"
 THREADS = "OMP_NUM_THREADS"
@@ -88,7 +89,7 @@ class LocalReplicas:
                 self._codes |= {ended.id: ended.code for ended in self._launcher.poll()}
             return describe_exit(self._codes.pop(id))
         finally:
-            await self._launcher.stop(id, 0.0)
+            await self._launcher.stop(id, FLUSH_S)
 
     async def waits_for(self, name: str) -> tuple[str, bool]:
         return f"{STARTS}; see {self.log_of(name)}", True

@@ -7,6 +7,7 @@ import faulthandler
 import functools
 import hashlib
 import os
+import signal
 import sys
 import threading
 import time
@@ -20,7 +21,9 @@ import msgspec
 from plesio import permissions, torch_modules
 from plesio.batch import work
 from plesio.errors import ModelMismatch, PlesioError, UserError, WireError
+from plesio.pool.worker import open_files
 from plesio.processes import forked_seeds
+from plesio.processes.launcher import STOP_SIGNAL
 from plesio.serving import contents, loading, shrinking, sources, stage_loading
 from plesio.serving import messages as m
 from plesio.serving.engines.base import Engine, InvalidRequest
@@ -278,10 +281,18 @@ def _handle(engine: Engine, message: m.ToReplica) -> m.RequestOutput | None:
     return None
 
 
+def _end(*_: object) -> None:
+    """Keep what the user's code has written to open files, and end."""
+    open_files.close_all()
+    signal.signal(STOP_SIGNAL, signal.SIG_DFL)
+    signal.raise_signal(STOP_SIGNAL)
+
+
 def main() -> None:
     """Run a replica that `placement` has started. The arguments are the router's host and port, and the replica's name."""
     host, port, name = sys.argv[1:]
     del sys.argv[1:]
     faulthandler.enable()
+    signal.signal(STOP_SIGNAL, _end)
     permissions.import_from(os.getcwd())
     serve(host, int(port), os.environ.pop(TOKEN_VARIABLE), from_environment(), name)

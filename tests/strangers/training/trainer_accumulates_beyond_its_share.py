@@ -17,6 +17,7 @@ epochs = []  # for each epoch: the number of batches of each step, and of those 
 class Model(torch.nn.Linear):
     def forward(self, x, labels):
         epochs[-1][-1] += 1
+        assert int(trainer.state.epoch) == len(epochs) - 1, "a data set may choose its samples by this number"
         time.sleep(0.1 * run.index)
         return {"loss": (super().forward(x) - labels).square().mean()}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import math
 from pathlib import Path
 from typing import Any
@@ -62,6 +63,12 @@ def loaded(data: bytes, downlink: str = "none") -> OuterState:
     outer = OuterState(downlink)
     outer.load(data)
     return outer
+
+
+def test_an_uploaded_file_with_too_many_dimensions_is_refused() -> None:
+    header = json.dumps({"file.config.json": {"dtype": "U8", "shape": [1] * 65, "data_offsets": [0, 1]}}).encode()
+    with pytest.raises(CodecError, match="impossible shape"):
+        OuterState("none").check_state(len(header).to_bytes(8, "little") + header + b"1")
 
 
 @pytest.mark.parametrize("name", PATHS)

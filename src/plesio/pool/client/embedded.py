@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal
@@ -25,11 +26,13 @@ from plesio.pool.address import (
     check_disk,
     disk_problem,
     folder_lock,
+    is_ending,
     leader_host,
     running_pool,
     socket_path,
     start_ticks,
     usable_cores,
+    wait_for_embedded,
 )
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
@@ -38,13 +41,15 @@ from plesio.pool.client.notices import note_open_clients
 from plesio.pool.segments import shares_in
 from plesio.pool.worker import context
 from plesio.pool.worker.functions import refuse_during_import
-from plesio.processes import logs
+from plesio.pool.worker.modules import is_installed
+from plesio.processes import logs, variables
 from plesio.values import Shares
 from plesio.wire.addresses import is_list
 from plesio.wire.tls import load, watch
 from plesio.wire.token_file import read, read_or_create
 
 FOLDER = "runs/pool"
+_started: set[int] = set()  # the process ids of the pools that this program has started
 
 
 def connect(
@@ -109,9 +114,33 @@ def connect(
     if pool_address.embedded and folder == FOLDER:
         _warn_of_pool_above()
     try:
-        return _client(pool_address, Path(folder), embedded.restart)
+        client = _client(pool_address, Path(folder), embedded.restart)
     except WireError as error:
         raise WireError(f"{error}; {embedded.last_log_line()}") from error
+    if embedded.host is None and pool_address.embedded:
+        _warn_of_variables(pool_address.pid, Path(folder))
+    return client
+
+
+def _warn_of_variables(pid: int, folder: Path) -> None:
+    """Warn if this program's code reads an environment variable that has another value in the pool's workers."""
+    if not (names := variables.differing(pid)):
+        return
+    if names := names & {"CUDA_VISIBLE_DEVICES", *variables.read_by(_own_sources())}:
+        print(
+            f"plesio: tasks will not see this program's value of {', '.join(sorted(names))}, because the pool in {folder} "
+            "was started earlier; pass such values as arguments, or give this program a pool in another folder",
+            file=sys.stderr, flush=True,
+        )  # fmt: skip
+
+
+def _own_sources() -> Iterator[bytes]:
+    """Yield the code of the user's imported modules. `plesio map` imports none, so then yield that of the current folder."""
+    files = [inspect.getattr_static(module, "__file__", None) for module in list(sys.modules.values())]
+    own = [Path(file) for file in files if isinstance(file, str) and not is_installed(file) and file.endswith(".py")]
+    for path in own or Path().glob("*.py"):
+        with contextlib.suppress(OSError):
+            yield path.read_bytes() if path.is_file() else b""
 
 
 def _is_local_token(token_file: str) -> bool:
@@ -206,9 +235,15 @@ class EmbeddedPool:
         self.address: RunningPool | None = None
 
     def start(self) -> RunningPool:
-        """Return the pool that runs in this folder. If none runs, start one."""
+        """Return the pool that runs in this folder. If none runs, start one.
+
+        Do not revive the pool of an earlier program, because its workers have that program's environment and modules.
+        """
         try:
             permissions.make_folder(self.folder)
+            former = running_pool(self.folder)
+            if former and is_ending(self.folder) and (former.pid not in _started or variables.differing(former.pid)):
+                wait_for_embedded(self.folder)
             with folder_lock(self.folder):
                 self.address = running_pool(self.folder) or self._start()
         except OSError as error:
@@ -265,6 +300,7 @@ class EmbeddedPool:
         )  # fmt: skip
         announce(self.folder, pool)
         self.host = process
+        _started.add(process.pid)
         return pool
 
     def last_log_line(self) -> str:

@@ -199,7 +199,7 @@ def _load(name: str, digest: str = "") -> Callable[..., Any]:
         advice = INSTALL if missing else _advice(error)
         raise NotImportable(f"this worker cannot import {name!r} ({type(error).__name__}: {error}); {advice}") from error
     if not callable(found):
-        raise NotImportable(f"{name!r} is of type {type(found).__name__}, but a task needs a function")
+        raise NotImportable(f"{name!r} is of type {type(found).__name__} and cannot be called; name a function or a class")
     return found  # type: ignore[no-any-return]
 
 
@@ -288,4 +288,9 @@ def describe_error(error: BaseException) -> str:
     trace, own_folder = error.__traceback__, str(Path(__file__).parent)
     while trace is not None and trace.tb_frame.f_code.co_filename.startswith(own_folder):
         trace = trace.tb_next
-    return _MARKED_FRAME.sub("", "".join(traceback.format_exception(type(error), error, trace))).rstrip()
+    lines, first = traceback.format_exception(type(error), error, trace), error
+    while isinstance(first, BaseExceptionGroup):
+        first = first.exceptions[0]
+    if first is not error:  # summaries show only the last line, which would be a row of dashes
+        lines += [f"{type(error).__name__}, whose first error is ", *traceback.format_exception_only(first)]
+    return _MARKED_FRAME.sub("", "".join(lines)).rstrip()

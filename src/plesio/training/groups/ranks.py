@@ -7,6 +7,7 @@ import atexit
 import contextlib
 import functools
 import os
+import re
 import socket
 import sys
 import threading
@@ -279,6 +280,11 @@ class Ranks:
 
 
 SAME_CALLS = "all ranks must get the same batches and take the same steps, so do not train under `if run.first`"
+TESTS_LOCAL_RANK = re.compile(rb"(?i)local_rank[^=\n]{0,12}(?:[=!<]= *0|in [\[({](?:-1, *)?0)")
+LOCAL_RANK_IS_0 = (
+    "the script compares its local rank with 0, but LOCAL_RANK is 0 in all ranks, because each sees only its own GPU. "
+    "For work that only one rank may do, test `run.rank` or RANK"
+)
 current: Ranks | None = None  # the group of this process, after `enter`
 
 
@@ -300,8 +306,12 @@ def enter() -> None:
     atexit.register(current.at_exit)
     torch.manual_seed(int(os.environ[SEED_VARIABLE]))
     os.environ.update(
-        RANK=str(rank), WORLD_SIZE=str(size), LOCAL_RANK="0",  # a rank sees only its own GPU
+        RANK=str(rank), WORLD_SIZE=str(size), GROUP_RANK=str(rank),
+        LOCAL_RANK="0", LOCAL_WORLD_SIZE="1",  # a rank sees only its own GPU
         MASTER_ADDR=m.reachable(meeting.addresses[0][0], host), MASTER_PORT=str(meeting.torch_port),
     )  # fmt: skip
+    with contextlib.suppress(OSError):  # the script may be a module
+        if rank == 0 and TESTS_LOCAL_RANK.search(Path(sys.argv[0]).read_bytes()):
+            logs.warn(LOCAL_RANK_IS_0)
     if os.environ[m.HOST_VARIABLE] == "127.0.0.1" and sys.platform == "linux":
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")

@@ -275,10 +275,12 @@ class PreparedLoader(LoaderProxy):
         if self._passing and self._open is not None:  # a loop within the loop, e.g. to show some samples
             self._script.resumption.begin_second_pass()
             got, activity = self._got, self._script.activity
-            for batch in self._loader:
+            for count, batch in enumerate(self._loader, 1):
                 yield batch
                 if self._got is got and self._script.activity != activity:
                     break  # the script trains only with this loop, so it has merely kept an old iterator
+                if 0 < self._got[0] - got[0] <= count and self._script.activity != activity and self._script.learners > 1:
+                    self._warnings.warn_once(lengths.TWO_ITERATORS)
             else:
                 return None
             self._open.close()

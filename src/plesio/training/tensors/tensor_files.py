@@ -108,7 +108,8 @@ class TensorFile(Mapping[str, Tensor]):
 
 
 def _is_shape(shape: tuple[int, ...]) -> bool:
-    return all(type(size) is int and size >= 0 for size in shape) and math.prod(filter(None, shape)) < 1 << 48
+    has_sizes = len(shape) <= 32 and all(type(size) is int and size >= 0 for size in shape)  # numpy 1 allows no more
+    return has_sizes and math.prod(filter(None, shape)) < 1 << 48
 
 
 def _bytes_of(tensor: Tensor) -> np.ndarray[tuple[int], np.dtype[np.uint8]]:

@@ -19,6 +19,11 @@ from plesio.processes import logs
 from plesio.training.prepared.place import is_library, variable
 from plesio.training.protocol import WRONG_MEAN
 
+TWO_ITERATORS = (
+    "the script takes batches from two iterators of one loader, as in `zip(loader, loader)`. Learners share only the first "
+    "iterator. The second one can give all of them the same batches, and never reach the rest of the data. If the script "
+    "trains with both, make a second DataLoader, and pass it to `run.prepare`, too"
+)
 REORDERED = (
     "a loop has read a prepared DataLoader without training. plesio had expected it to train, so the loop got all samples, "
     "but not in the DataLoader's order. If that order matters, put `with torch.no_grad():` around the whole loop"

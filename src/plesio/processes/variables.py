@@ -1,0 +1,30 @@
+"""Finds the environment variables that a user's code reads, so that plesio can warn if they do not reach its workers."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+READS = re.compile(
+    rb"""(?:environ\.get\(|getenv\()\s*["'](\w+)["']|environ\[["'](\w+)["']\](?!\s*=[^=])"""
+    rb"""|["'](\w+)["'] (?:not )?in (?:os\.)?environ|\$\{oc\.env:(\w+)"""  # the last form is Hydra's
+)
+OF_MACHINE = re.compile(r"HOME|PATH|PWD|USER|LOGNAME|HOSTNAME|SHELL|TERM|LANG|TMPDIR|(PLESIO|PYTEST|PYTHON|XDG|LC_).*")
+
+
+def read_by(sources: Iterable[bytes]) -> set[str]:
+    """Return the variables that these source texts read by name, without those that describe the machine."""
+    names = {b"".join(groups).decode() for source in sources for groups in READS.findall(source)}
+    return {name for name in names if not OF_MACHINE.fullmatch(name)}
+
+
+def differing(pid: int) -> set[str]:
+    """Return the variables that differ between this process and the start of another one. Empty if the system hides them."""
+    try:
+        entries = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+    except OSError:
+        return set()
+    theirs = {name: value for name, _, value in (os.fsdecode(entry).partition("=") for entry in entries) if name}
+    return {name for name, _ in theirs.items() ^ os.environ.items()} if theirs else set()
