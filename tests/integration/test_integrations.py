@@ -361,7 +361,7 @@ def test_a_slow_trainer_that_takes_over_does_not_save_under_an_existing_name(tmp
     run.script.engine.ask_part.return_value = None
     arguments = TrainingArguments(str(tmp_path), report_to="none")
     state, control = TrainerState(epoch=0, global_step=50, save_steps=10, num_train_epochs=3), TrainerControl()
-    RunFlow(run, trainer).on_step_end(arguments, state, control)
+    RunFlow(run, trainer).on_step_end(arguments, state, control, train_dataloader=Mock())
     assert (state.global_step, state.best_metric, control.should_save) == (61, 1.0, False)
     assert state.global_step - trainer._globalstep_last_logged == 10
     assert own.early_stopping_patience_counter == 2

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from chaos.postgres import PASSWORD, Postgres
-from chaos.processes import visible_text
+from chaos.processes import send_signal, visible_text
 from chaos.run_processes import Command, EventWatcher
 from chaos.waiting import free_port, wait_for
 from plesio.clock import SystemClock
@@ -146,6 +146,34 @@ def test_unfit_standbys_are_refused_and_ctrl_c_stops_both_machines(
     units = json.loads((tmp_path / "shared/two/summary.json").read_text())["units"]
     assert [units[key] for key in ("applied", "lost", "duplicated")] == [600, 0, 0]
     assert "is finished" in typed_in(tmp_path, "run", "--standby", *options.split(), code=2)
+
+
+def test_a_standby_that_has_missed_the_end_of_the_run_ends_and_keeps_the_report(
+    postgres: Postgres, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    def start(name: str, words: str) -> Command:
+        options = f"--store {postgres.url} --dir shared/missed --token-file token --learners 1 {ROOT}/tests/scripts/held.py"
+        command = Command(f"{name}-{free_port()}", f"{words} {options}".split(), tmp_path, {})
+        request.addfinalizer(command.kill_all)
+        return command
+
+    (tmp_path / "hold").touch()
+    leader, events = start("leader", "run"), EventWatcher(tmp_path / "runs/missed")
+    wait_for(lambda: events.of("VersionCommitted"), "the first commit", WAIT_S)
+    pin_lease(postgres, "missed")
+    standby = start("standby", f"run --standby --listen 127.0.0.1:{free_port()}")
+    wait_for(lambda: len({event["name"] for event in events.of("MemberJoined")}) == 2, "the standby trains", WAIT_S)
+    says(standby, "this machine is a standby")
+    for pid in (frozen := standby.processes()):
+        send_signal(pid, signal.SIGSTOP)
+    (tmp_path / "hold").unlink()
+    ended(leader, 0)
+    reports = [tmp_path / "shared/missed" / name for name in ("summary.json", "trace.json", "report.html")]
+    before = [path.read_bytes() for path in reports]
+    for pid in frozen:
+        send_signal(pid, signal.SIGCONT)
+    assert "finished" in ended(standby, 0)
+    assert [path.read_bytes() for path in reports] == before
 
 
 def test_a_standby_that_starts_while_nobody_leads_follows_the_next_leader_and_refuses_an_older_journal(

@@ -24,6 +24,7 @@ from plesio.pool.address import (
     announce,
     bind_socket,
     check_disk,
+    end_former_slots,
     folder_lock,
     reachable_host,
     start_ticks,
@@ -80,6 +81,7 @@ def serve(
         permissions.make_folder(folder)
         with folder_lock(folder):
             _check_free(folder, given_folder)
+            end_former_slots(folder)
             check_disk(folder)
             _remember_tls(folder / "used-tls", bool(tls))
             if url:

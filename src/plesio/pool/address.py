@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import signal
 import socket
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Literal
 
@@ -20,11 +21,13 @@ from plesio.errors import StoreError
 from plesio.processes.frozen import stat_fields
 
 ADDRESS = "address.json"  # the file in a pool's folder that contains the pool's address while the pool runs
+FORMER = "embedded.json"  # the address of the newest embedded pool; this file stays after that pool's end
 SOCKET = "socket"  # the pool's Unix socket, in the same folder; it is three times as fast as TCP
 LEADER = "leader"  # the file that names the leader of a pool whose journal is in a database, see standby.py
 BACKLOG = 128
 QUIET_S = 5.0  # a process that has waited this long for the lock of a folder says so
 EMBEDDED_S = 5.0  # an embedded pool ends shortly after its last client; wait this long for it
+FORMER_TASKS_S, DRAINED_S = 2.0, 30.0  # how long a new pool waits for the former pool's tasks, and then for its host
 MIN_FREE_BYTES = 1 << 18  # a disk with less free space than this counts as full
 MAX_PATH_BYTES = 100  # if the path of the Unix socket would be longer, the pool uses only TCP
 
@@ -172,14 +175,36 @@ def _locked(folder: Path, mode: int) -> Iterator[None]:
         os.close(descriptor)
 
 
-def wait_for_embedded(folder: Path) -> RunningPool | None:
+def wait_for_embedded(folder: Path, timeout_s: float = EMBEDDED_S) -> RunningPool | None:
     """Give an embedded pool in this folder some time to end. Return the pool that then runs there."""
-    until_s = time.monotonic() + EMBEDDED_S
-    first = pool = running_pool(folder)
-    while pool == first and pool is not None and pool.embedded and time.monotonic() < until_s:
+    if (pool := running_pool(folder)) is not None and pool.embedded:
+        _wait_while(lambda: running_pool(folder) == pool, timeout_s)
+    return running_pool(folder)
+
+
+def wait_while_ending(folder: Path) -> None:
+    """Wait until an embedded pool without programs has ended, or has a program again."""
+    _wait_while(lambda: is_ending(folder), EMBEDDED_S)
+    wait_for_embedded(folder, 0.5)  # its coordinator ends a moment before its address is deleted
+
+
+def end_former_slots(folder: Path) -> None:
+    """End what remains of an embedded pool that has withdrawn. Otherwise its tasks would run twice at the same time."""
+    if (former := running_pool(folder, FORMER)) is None:
+        return
+    for timeout_s in FORMER_TASKS_S, DRAINED_S:
+        if _wait_while(lambda: running_pool(folder, FORMER) == former, timeout_s):
+            return
+        with contextlib.suppress(OSError):
+            os.kill(former.pid, signal.SIGTERM)  # a host that is already ending then kills its slots
+
+
+def _wait_while(condition: Callable[[], bool], timeout_s: float) -> bool:
+    """Return whether the condition has become false in time."""
+    until_s = time.monotonic() + timeout_s
+    while (holds := condition()) and time.monotonic() < until_s:
         time.sleep(0.02)
-        pool = running_pool(folder)
-    return pool
+    return not holds
 
 
 def disk_problem(folder: Path) -> str:
@@ -197,10 +222,10 @@ def check_disk(folder: Path) -> None:
         raise StoreError(problem)
 
 
-def running_pool(folder: Path) -> RunningPool | None:
+def running_pool(folder: Path, file: str = ADDRESS) -> RunningPool | None:
     """Return the pool that runs in this folder, or None. Raises UserError if another user has planted the folder."""
     try:
-        pool = msgspec.json.decode(permissions.read(folder / ADDRESS), type=RunningPool)
+        pool = msgspec.json.decode(permissions.read(folder / file), type=RunningPool)
         copied = os.path.exists(pool.folder) and not folder.samefile(pool.folder)
         return pool if start_ticks(pool.pid) == pool.started and not copied else None
     except (OSError, msgspec.MsgspecError):
@@ -210,8 +235,9 @@ def running_pool(folder: Path) -> RunningPool | None:
 def announce(folder: Path, pool: RunningPool) -> None:
     """Write the pool's address into its folder, so that clients find the pool. The caller must hold the `folder_lock`."""
     temporary = folder / f"{ADDRESS}.tmp"
-    temporary.write_bytes(msgspec.json.encode(pool))
-    temporary.replace(folder / ADDRESS)
+    for name in (FORMER, ADDRESS) if pool.embedded else (ADDRESS,):
+        temporary.write_bytes(msgspec.json.encode(pool))
+        temporary.replace(folder / name)
 
 
 def withdraw(folder: Path) -> None:

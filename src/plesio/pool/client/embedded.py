@@ -25,6 +25,7 @@ from plesio.pool.address import (
     bind_socket,
     check_disk,
     disk_problem,
+    end_former_slots,
     folder_lock,
     is_ending,
     leader_host,
@@ -32,7 +33,7 @@ from plesio.pool.address import (
     socket_path,
     start_ticks,
     usable_cores,
-    wait_for_embedded,
+    wait_while_ending,
 )
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
@@ -117,8 +118,8 @@ def connect(
         client = _client(pool_address, Path(folder), embedded.restart)
     except WireError as error:
         raise WireError(f"{error}; {embedded.last_log_line()}") from error
-    if embedded.host is None and pool_address.embedded:
-        _warn_of_variables(pool_address.pid, Path(folder))
+    if embedded.host is None and (pool_now := running_pool(Path(folder))) is not None and pool_now.embedded:
+        _warn_of_variables(pool_now.pid, Path(folder))
     return client
 
 
@@ -129,7 +130,7 @@ def _warn_of_variables(pid: int, folder: Path) -> None:
     if names := names & {"CUDA_VISIBLE_DEVICES", *variables.read_by(_own_sources())}:
         print(
             f"plesio: tasks will not see this program's value of {', '.join(sorted(names))}, because the pool in {folder} "
-            "was started earlier; pass such values as arguments, or give this program a pool in another folder",
+            "was started earlier; if a task needs such a value, pass it as an argument, or use a pool in another folder",
             file=sys.stderr, flush=True,
         )  # fmt: skip
 
@@ -241,14 +242,18 @@ class EmbeddedPool:
         """
         try:
             permissions.make_folder(self.folder)
-            former = running_pool(self.folder)
-            if former and is_ending(self.folder) and (former.pid not in _started or variables.differing(former.pid)):
-                wait_for_embedded(self.folder)
+            if (former := running_pool(self.folder)) and is_ending(self.folder) and not self._may_revive(former):
+                wait_while_ending(self.folder)
             with folder_lock(self.folder):
                 self.address = running_pool(self.folder) or self._start()
         except OSError as error:
             raise UserError(f"cannot start a pool in {self.folder}: {error.strerror}; choose another folder") from error
         return self.address
+
+    def _may_revive(self, pool: RunningPool) -> bool:
+        """Return whether this program has started the pool, and would start it in the same way now."""
+        changed = variables.differing(pool.pid) - {"PLESIO_STORE", "PYTEST_CURRENT_TEST"}
+        return pool.pid in _started and pool.workers == self.workers and not changed
 
     def restart(self) -> None:
         """Restart the pool at its address if it was killed or has exited. Raises WireError after an exit code above 0."""
@@ -271,6 +276,7 @@ class EmbeddedPool:
             raise UserError(
                 f"the pool in {self.folder} has its journal in a database; start it with `plesio up --dir {self.folder}`"
             )
+        end_former_slots(self.folder)
         check_disk(self.folder)
         listener = socket.create_server(("127.0.0.1", port), backlog=128)
         token_file = self.folder / "token"

@@ -6,13 +6,15 @@ The events up to a commit are the journal of a run that was killed right after t
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
+import json
 import time
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from plesio.core.shared_facts import LeaderElected
-from plesio.errors import UserError
+from plesio.errors import PlesioError, UserError
 from plesio.journal.journal import Compaction, Journal
 from plesio.journal.store import Store
 from plesio.journal.urls import EMBEDDED
@@ -33,6 +35,15 @@ def saved_files(run_dir: Path, say: Say) -> dict[str, int]:
     if (origin := origin_of(run_dir)) is not None:
         return RemoteFiles(origin.url, say).sizes(FOLDER)
     return {path.name: path.stat().st_size for path in run_dir.glob("snapshot-*")}
+
+
+def has_final_report(run_dir: Path, tokens: int, say: Say) -> bool:
+    """Return whether the URL of this working copy has the summary of a run that has finished with this many tokens."""
+    with contextlib.suppress(PlesioError, ValueError):
+        if (origin := origin_of(run_dir)) and (data := RemoteFiles(origin.url, say).read("summary.json")):
+            summary = json.loads(data)
+            return bool(summary.get("finished")) and summary.get("tokens") == tokens
+    return False
 
 
 def has(files: Collection[str], snapshot: str, digest: str) -> bool:

@@ -156,6 +156,6 @@ class GroupEngine(LearnerEngine):
         A push needs all ranks. So after a failure, this does nothing, and the coordinator leases the unsent units again.
         """
         if succeeded.is_set():
-            if self.ranks.end_script():  # rank 0 speaks for the group, but another rank may have got the signal
+            if self.ranks.end_script(self.arrivals.run_over):  # rank 0 speaks for the group, and may not have got the signal
                 self.exit_requested, self.epochs_trained = True, 0
             super().leave()

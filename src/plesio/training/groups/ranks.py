@@ -235,14 +235,15 @@ class Ranks:
         """Ask rank 0 to end the scripts of the group. A signal handler may call this."""
         self.thread.call(lambda: self.thread.spawn(self.links[0].call(m.Ping(stops=True))))
 
-    def end_script(self) -> bool:
+    def end_script(self, run_is_over: bool = False) -> bool:
         """Wait until the scripts of all ranks have ended. Return whether SIGTERM has ended them early."""
         if not self._ended:
             self._ended = True
-            self._terminated = settle_restart(self._exchange_ends)
+            may_give_up = terminated.is_set() and not run_is_over  # after the run, no restart would repeat a final save
+            self._terminated = settle_restart(functools.partial(self._exchange_ends, may_give_up))
         return self._terminated
 
-    def _exchange_ends(self, is_terminated: bool) -> bool:
+    def _exchange_ends(self, may_give_up: bool, is_terminated: bool) -> bool:
         """Return whether any rank has got SIGTERM. After a script's own handler, the others may be stuck in a collective."""
         all_ended = threading.Event()
 
@@ -251,7 +252,7 @@ class Ranks:
             if not all_ended.is_set():
                 self._restart("has got SIGTERM, but the other ranks have not ended")
 
-        if terminated.is_set():
+        if may_give_up:
             self.thread.call(lambda: self.thread.spawn(limit_wait()))
         for other in self.others:
             self.send(other, ENDED, lambda: b"SIGTERM" * is_terminated)

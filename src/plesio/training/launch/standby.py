@@ -30,6 +30,7 @@ from plesio.training.failover.checks import HEAD_S, IDLE_S, check_reach, room_to
 from plesio.training.failover.coordinators import as_list
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, obstacle, read_note
 from plesio.training.failover.lease_file import IF_DELETED, LeaseFile
+from plesio.training.failover.restores import has_final_report
 from plesio.training.launch.joiner import REACH_S
 from plesio.training.launch.last_uploads import LastUploads
 from plesio.training.launch.managed import ManagedProcess
@@ -272,9 +273,20 @@ class FailoverSupervisor(Supervisor):
             await self._end_without_lead()
         elif self.standbys and not self._stops_run and not self.finished.is_set():
             await self._hand_over()
+        elif await self._came_too_late():
+            self.displaced = True
+            self._kill_servers()
+            self.say("the run has finished without this machine; the model and the report are in the run's folder")
+            await self.stop(self.learners, 1.0)
         else:
             await super().shut_down()
             self.reports = not self.displaced and (self.finished.is_set() or await self._is_last_leader())
+
+    async def _came_too_late(self) -> bool:
+        """Return whether this standby has taken over a run that its leader had finished and reported."""
+        if self.leader is None or self.status is None or not self.status.finished:
+            return False
+        return await asyncio.to_thread(has_final_report, self.plan.run_dir, self.status.tokens, self.say)
 
     async def _is_last_leader(self) -> bool:
         with contextlib.suppress(TimeoutError):
