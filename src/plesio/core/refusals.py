@@ -11,7 +11,7 @@ MAX_KINDS = 64  # at most this many pairs (peer, reason) are counted separately;
 WHO_LENGTH, REASON_LENGTH = 80, 400
 REPEATS, REPEATS_S = 5, 5.0  # a peer is stuck after this many equal refusals in a row, over at least this many seconds
 MAX_PEERS = 4096  # Repeats remembers at most this many peers
-OTHERS = ("others", "refused for more different reasons than can be listed")
+OTHERS = ("some other peer", "there were too many different peers and reasons to list each one")
 
 
 class Refusals(msgspec.Struct):

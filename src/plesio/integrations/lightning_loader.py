@@ -138,7 +138,9 @@ class EpochLoader:
 
 
 class LastEpoch:
-    """Continues the last epoch if a learner dies after this one has had its last batch. No later epoch could train the rest.
+    """Continues the last epoch if another learner dies after this learner has had its last batch.
+
+    This learner must train on the dead learner's batches now, because no later epoch could do that.
 
     Lightning has no hook between `on_train_batch_end` and the validation, so this wraps methods of its loop.
     `loaders`: returns the training loaders. `add_batch`: lets the loop take one batch more than it has planned.

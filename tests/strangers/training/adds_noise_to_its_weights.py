@@ -1,5 +1,5 @@
 # run: plesio run --learners 2 --name r --strategy sync FILE
-# prints: ...has other values in 'weight' than another learner...
+# prints: ...the parameter 'weight' differs between this learner and another one...
 # Langevin dynamics: each learner draws its own noise, so the learners' models differ.
 import torch
 from torch.utils.data import DataLoader

@@ -1,6 +1,6 @@
 # run: plesio run --learners 2 --name r --strategy sync FILE && cmp weights-0 weights-1
 # prints: ...the run is finished...
-# never: than another learner
+# never: differs between this learner and another one
 # The last step of each epoch has a batch for only one learner. The other one must edit its momentum, too.
 from pathlib import Path
 

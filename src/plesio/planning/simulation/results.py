@@ -104,7 +104,10 @@ def _joined(spans: Iterable[TimedSpan], gap_s: float) -> list[TimedSpan]:
 
 
 class Tally:
-    """The counters of one simulation. `merged`: (learner, generation) -> its newest push in a closed round."""
+    """The counters of one simulation.
+
+    `merged`: for each (learner, generation), the number of its newest push that a closed round contains.
+    """
 
     def __init__(self, world: World) -> None:
         self.world = world

@@ -1,4 +1,7 @@
-"""`Client.average`. Each party stores its value as a task with a key, so a party that is run again finds all values."""
+"""Implements `Client.average`, which averages the values of several callers, the parties.
+
+Each party stores its value as a task with a key. So if a party runs again, it still finds the values of all parties.
+"""
 
 from __future__ import annotations
 

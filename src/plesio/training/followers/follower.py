@@ -128,7 +128,10 @@ class Follower:
             return self._label != before
 
     def wait(self, timeout_s: float | None = None, committed: bool | None = None) -> bool:
-        """Wait until `update` has a new version. Return False after `timeout_s` seconds, or if the run is finished."""
+        """Wait until `update` can load a new version, and return True.
+
+        Return False after `timeout_s` seconds, or if the run is finished and no further version will arrive.
+        """
         stream = self._stream(committed)
         _wait_until(lambda: self._has_news(stream) or self.finished, timeout_s, self._reason)
         return self._has_news(stream) and not self._label.final

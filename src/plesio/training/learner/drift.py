@@ -20,7 +20,8 @@ EVERY = 16  # rounds between two comparisons
 SAMPLE = 1024  # the most numbers of one parameter that go into its sum
 TOLERANCE = 0.01  # as a part of the norm of these numbers; other hardware can round each step differently
 DRIFTED = (
-    f"this learner has other values in {{!r}} than another learner. They exchange only gradients, so {MODELS_DIFFER}. "
+    "the parameter {!r} differs between this learner and another one. "
+    f"The learners exchange only gradients, so {MODELS_DIFFER}. "
     "The run saves only one model. The script probably changes the weights or the optimizer's state in a way that depends "
     "on a batch, a counter or random numbers. Make the same change in all learners, or use `--strategy localsgd`"
 )

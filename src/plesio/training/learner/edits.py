@@ -38,10 +38,11 @@ MERGED = (
 
 
 class WeightEdits:
-    """Notices edits of the weights, and keeps the work that must wait for them. Owned by the main thread.
+    """Notices when the script edits the weights, and postpones work that must wait for the edit. Owned by the main thread.
 
-    `seen`: whether any learner's script has edited its weights. `fills`: whether a loader can give the script fillers.
-    `held`: a version with its decoded value, which waits for the script's step on a filler.
+    `seen`: whether any learner's script has edited its weights.
+    `fills`: whether a loader can give the script fillers, which are batches whose gradients are zero.
+    `held`: a version and its decoded value. The learner applies this version only when the script steps on a filler.
     """
 
     def __init__(self, replica: Replica) -> None:
