@@ -118,6 +118,12 @@ def check_way(path: Path, *, must_exist: bool = False) -> None:
             raise
 
 
+def resolve(path: Path) -> Path:
+    """Like `Path.resolve`, but raise UserError as `check_way` does. A link that appears meanwhile stays in the path."""
+    found = _check_parts(path, must_exist=False)
+    return found.resolve() if found.is_relative_to("/proc") else found
+
+
 def folders_with(file: str, place: Path) -> list[Path]:
     """Return `place` if it has this file, or else its subfolders that have it. Skips what another user has planted there."""
     if _has_own(place, file):
@@ -275,16 +281,23 @@ def open_lock(path: Path) -> BinaryIO:
     return open(descriptor, "a+b", buffering=0)
 
 
-def _check_parts(path: Path) -> None:
-    """Check each folder and each link on the way to a path. Raises OSError if one is missing."""
+def _check_parts(path: Path, must_exist: bool = True) -> Path:
+    """Check each folder and each link on the way to a path, and return where it leads. Raises OSError if one is missing."""
     reached, parts, links = Path("/"), list(path.absolute().parts), 0
     while parts and links <= MAX_LINKS and reached != Path("/proc"):  # a link in /proc can name a pipe
         part = Path(os.path.normpath(reached / parts.pop(0)))
-        _check_owner(part)
-        if part.is_symlink():
+        try:
+            _check_owner(part)
+            is_link = part.is_symlink()
+        except OSError:
+            if must_exist:
+                raise
+            is_link = False
+        if is_link:
             parts[:0], links = part.readlink().parts, links + 1
         else:
             reached = part
+    return reached.joinpath(*parts)
 
 
 def stranger(uid: int) -> str:

@@ -262,6 +262,28 @@ def test_a_model_planted_between_two_checks_is_refused(name: str, public: Path, 
         sources.check_hub_names(name)
 
 
+@as_root
+def test_a_replica_refuses_a_planted_link_as_soon_as_it_finds_its_folder(public: Path, tmp_path: Path) -> None:
+    (public / "model").symlink_to(tmp_path)
+    os.lchown(public / "model", STRANGER, STRANGER)
+    with pytest.raises(UserError, match="belongs to the user"):
+        sources.check_present((str(public / "model"),))
+
+
+def test_a_link_that_appears_after_its_check_stays_in_a_resolved_path(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def check_and_plant(path: Path) -> None:
+        try:
+            check(path)
+        except FileNotFoundError:
+            path.symlink_to("/var")
+            raise
+
+    (public / "own").symlink_to(".")
+    check = permissions._check_owner
+    monkeypatch.setattr(permissions, "_check_owner", check_and_plant)
+    assert permissions.resolve(public / "own/next-run") == public / "next-run" and (public / "next-run").is_symlink()
+
+
 def test_the_slot_for_runs_and_the_gateway_import_nothing_from_the_current_folder(tmp_path: Path) -> None:
     (tmp_path / "numpy.py").write_text("open('ran', 'w')")
     words = ["up", "--workers", "0", "--listen", "127.0.0.1:0", "--json", "--dir", "pool"]

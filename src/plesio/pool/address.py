@@ -140,7 +140,7 @@ def folder_lock(folder: Path) -> Iterator[None]:
 
 
 class Programs(set[object]):
-    """The connections of a pool's programs. After the last one has closed, `folder` stays locked; see `is_ending`."""
+    """The connections of a pool's programs. After the last one has closed, the token stays locked; see `is_ending`."""
 
     def __init__(self, folder: Path | None) -> None:
         self._folder, self._held = folder, contextlib.ExitStack()
@@ -167,12 +167,9 @@ def is_ending(folder: Path) -> bool:
 
 @contextlib.contextmanager
 def _locked(folder: Path, mode: int) -> Iterator[None]:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
+    with (folder / "token").open("rb") as file:  # other users cannot open this file, so they cannot lock it
+        fcntl.flock(file, mode | fcntl.LOCK_NB)
         yield
-    finally:
-        os.close(descriptor)
 
 
 def wait_for_embedded(folder: Path, timeout_s: float = EMBEDDED_S) -> RunningPool | None:

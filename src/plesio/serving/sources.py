@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import socket
@@ -52,7 +53,11 @@ def check_hub_names(*sources: str) -> None:
 
 def check_present(folders: tuple[str, ...]) -> None:
     """Raise UserError if this machine lacks a folder. transformers would otherwise download a model with its name."""
-    for folder in (x for x in folders if not Path(x).is_dir()):
+    for folder in folders:
+        with contextlib.suppress(FileNotFoundError):  # another user can remove a planted link while later checks run
+            permissions.check_way(Path(folder), must_exist=True)
+            if Path(folder).is_dir():
+                continue
         where = f"{Path(folder).absolute()} does not exist on {socket.gethostname()}"
         raise UserError(f"{where}; copy the folder there, or name one that all workers can read")
 

@@ -375,8 +375,8 @@ class PoolConnection:
             if not self.block_has_failed:
                 note_unacked(unacked)
             self.wait_settled()
-        if self.address.embedded and self.is_usable and not (self._must_open or self.block_has_failed):
-            note_stranded(self.ask)
+        if self.address.embedded and self.is_usable and not self._must_open:
+            note_stranded(self.ask, self.block_has_failed)
         self.submitter.print_refusals()
         for id in () if keep_results else tuple(self.large.received):
             self.submitter.release(id, True)

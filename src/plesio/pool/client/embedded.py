@@ -38,7 +38,7 @@ from plesio.pool.address import (
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
 from plesio.pool.client.in_task import connect_task
-from plesio.pool.client.notices import note_open_clients
+from plesio.pool.client.notices import note_inherited, note_open_clients
 from plesio.pool.segments import shares_in
 from plesio.pool.worker import context
 from plesio.pool.worker.functions import refuse_during_import
@@ -120,6 +120,8 @@ def connect(
         raise WireError(f"{error}; {embedded.last_log_line()}") from error
     if embedded.host is None and (pool_now := running_pool(Path(folder))) is not None and pool_now.embedded:
         _warn_of_variables(pool_now.pid, Path(folder))
+    if pool_address.embedded and not context.in_slot():
+        note_inherited(client.ask, str(folder))
     return client
 
 

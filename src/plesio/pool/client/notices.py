@@ -14,7 +14,7 @@ from plesio.errors import PlesioError
 from plesio.pool import traces
 from plesio.pool.client import forks
 from plesio.pool.core.client_submissions import Group
-from plesio.pool.core.options import name_of
+from plesio.pool.core.options import DEFAULT_QUEUE, name_of
 from plesio.pool.core.stimuli import Submit
 from plesio.pool.worker import context
 
@@ -93,14 +93,28 @@ def note_other_arguments(group: Group, original: int) -> None:
         _say_once(fn, f"{text}; the new call does not run, and gets that task's result; use another key for other arguments")
 
 
-def note_stranded(ask: Callable[[str, str, float], int]) -> None:
-    """Warn if the last client of an embedded pool leaves unfinished tasks behind, unless an exception explains this."""
+def note_stranded(ask: Callable[[str, str, float], int], block_has_failed: bool) -> None:
+    """Warn if the last client of an embedded pool leaves unfinished tasks behind."""
     with contextlib.suppress(PlesioError, TimeoutError):
-        if not forks.program_has_failed() and (count := ask("stranded", "", STRANDED_S)):
+        count = ask("stranded", "", STRANDED_S)
+        if count and (block_has_failed or forks.program_has_failed()):
+            say(f"the pool stops, but keeps its unfinished tasks ({count}); the next program in this folder runs them")
+        elif count:
             say(
                 f"the pool stops with its last client, but has unfinished tasks ({count}); these tasks run only when a "
                 "program starts this pool again; wait for the tasks with `with plesio.connect() as client:` or "
                 "future.result(), or keep a pool running with `plesio up`"
+            )
+
+
+def note_inherited(ask: Callable[[str, str, float], int], folder: str) -> None:
+    """Tell the only client of an embedded pool that the pool continues the tasks of an earlier program."""
+    with contextlib.suppress(PlesioError, TimeoutError):
+        if count := ask("stranded", "", STRANDED_S):
+            say(
+                f"the pool continues unfinished tasks of an earlier program ({count}), beside or before your new ones. To "
+                f"drop them, call client.queue(NAME).remove(), where NAME is usually {DEFAULT_QUEUE!r}. Or end this "
+                f"program, and delete {folder}, which also deletes the pool's messages and results"
             )
 
 

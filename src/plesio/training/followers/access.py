@@ -76,10 +76,8 @@ class FollowedRun:
             raise UserError("a run cannot be followed at its --dir; name its HOST:PORT, or its working copy on its machine")
         if os.path.isfile(token):
             raise UserError("token= expects the token itself, but got the path of a file; write token_file= instead")
-        if not remote:
-            permissions.check_way(Path(name))  # later checks do not see the links on this way
         self.name = name
-        self.folder = None if remote else Path(name).resolve()
+        self.folder = None if remote else permissions.resolve(Path(name))  # later checks do not see the links on this way
         self._token = token
         self._tls = tls
         if tls:

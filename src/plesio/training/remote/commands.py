@@ -29,7 +29,7 @@ def locate(folder: str, runs: Path, name: str | None = None, new: bool = False) 
     if not is_url(folder) or folder.startswith("file://"):
         permissions.check(Path(folder.removeprefix("file://")))
     if not is_url(folder):
-        path = Path(folder).resolve()
+        path = permissions.resolve(Path(folder))
         if not (path.parent != runs.resolve() if new else owners.is_shared(folder)):
             origin = origin_of(path)
             return Path(folder), origin.url if origin is not None else ""
