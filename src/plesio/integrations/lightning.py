@@ -152,6 +152,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         super().setup(trainer)
         if self.run.alone and trainer.state.fn == "fit":
             Run._steps_alone = lambda: trainer.fit_loop.epoch_loop._batches_that_stepped
+            self.run._prepared = True  # so that the script can register its state
         if self.run.alone or trainer.state.fn != "fit":
             return
         if len(self.parallel_devices) > 1:
@@ -169,8 +170,8 @@ class PlesioStrategy(SingleDeviceStrategy):
         callbacks = importlib.import_module(f"{_package()}.callbacks")  # an epoch without a validation must be complete, too
         before_others = callbacks.LambdaCallback(
             on_train_epoch_start=lambda *_: self._begin_epoch(trainer), on_train_end=lambda *_: self._end_training(trainer),
-            on_train_epoch_end=lambda *_: self._end_epoch(trainer),
-            on_train_batch_start=lambda *_: self._catch_up(trainer),
+            on_train_epoch_end=lambda *_: self._end_epoch(trainer), on_train_batch_start=lambda *_: self._catch_up(trainer),
+            on_validation_start=lambda *_: self._complete_epoch(),  # a later callback may load other weights, such as an EMA
         )  # fmt: skip
         trainer.callbacks.insert(0, before_others)
         LastEpoch(trainer, lambda: self._loaders, self._add_batch).attach()
@@ -341,7 +342,6 @@ class PlesioStrategy(SingleDeviceStrategy):
         loop._data_fetcher.done = loop.epoch_loop.batch_progress.is_last_batch = False
 
     def on_validation_start(self) -> None:
-        self._complete_epoch()
         self._follow_role()
 
     def _follow_role(self) -> None:

@@ -42,6 +42,7 @@ def attach(trainer: Trainer, run: Run | None = None) -> Run:
     run._refuse_group("a Trainer")
     if run.alone:
         trainer.add_callback(_CountsAlone())
+        run._prepared = True  # so that the script can register its state
         return run
     _check(trainer)
     number_process(run.index, run.first)
