@@ -171,7 +171,6 @@ class PlesioStrategy(SingleDeviceStrategy):
         before_others = callbacks.LambdaCallback(
             on_train_epoch_start=lambda *_: self._begin_epoch(trainer), on_train_end=lambda *_: self._end_training(trainer),
             on_train_epoch_end=lambda *_: self._end_epoch(trainer), on_train_batch_start=lambda *_: self._catch_up(trainer),
-            on_validation_start=lambda *_: self._complete_epoch(),  # a later callback may load other weights, such as an EMA
         )  # fmt: skip
         trainer.callbacks.insert(0, before_others)
         LastEpoch(trainer, lambda: self._loaders, self._add_batch).attach()

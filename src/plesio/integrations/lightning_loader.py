@@ -156,6 +156,13 @@ class LastEpoch:
         self._advance, loop.advance = loop.advance, self._train_batch
         self._update, loop.update_lr_schedulers = loop.update_lr_schedulers, self._update_schedulers
         self._end, loop.on_advance_end = loop.on_advance_end, self._after_batch
+        self._validate, loop.val_loop.run = loop.val_loop.run, self._complete_and_validate
+
+    def _complete_and_validate(self) -> Any:
+        """Complete any epoch before the first hook of its validation, because that hook may load an EMA into the model."""
+        for loader in self._loaders():
+            loader.complete()
+        return self._validate()
 
     def _train_batch(self, *args: Any) -> None:
         if not self._trainer.lightning_module.automatic_optimization:  # the script may step its scheduler in the last batch

@@ -2,7 +2,7 @@
 # prints: validations of other weights than the average: 0 of 6
 # prints: ...validations of other weights than the average: 0 of 6
 # never: between two epochs
-"""A callback loads an average of the weights for each validation, as in NeMo. The script also registers its own state."""
+"""A module loads an average of the weights for each validation, as in SGMSE. The script also registers its own state."""
 
 import copy
 import time
@@ -24,7 +24,7 @@ class Average(lightning.Callback):
     def on_train_batch_end(self, trainer, module, *_):
         self.average.weight.data.lerp_(module.net.weight.data, 0.01)
 
-    def on_validation_start(self, trainer, module):
+    def load(self, module):
         self.backup = copy.deepcopy(module.net.state_dict())
         module.net.load_state_dict(self.average.state_dict())
 
@@ -42,6 +42,10 @@ class Model(lightning.LightningModule):
         time.sleep(0.005)
         return (self.net(x) - x.sum(1, keepdim=True)).square().mean()
 
+    def on_validation_model_eval(self):  # the first of all hooks of a validation
+        self.eval()
+        average.load(self)
+
     def validation_step(self, x, index):
         self.net(x)
 
@@ -49,7 +53,8 @@ class Model(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 
+average = Average()
 quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "num_sanity_val_steps": 0}
-trainer = lightning.Trainer(strategy=PlesioStrategy(), callbacks=[Average()], max_epochs=6, **quiet)
+trainer = lightning.Trainer(strategy=PlesioStrategy(), callbacks=[average], max_epochs=6, **quiet)
 trainer.fit(Model(), DataLoader(torch.randn(400, 4), 8, shuffle=True), DataLoader(torch.randn(8, 4), 8))
 print(f"validations of other weights than the average: {sum(wrong)} of {len(wrong)}")
