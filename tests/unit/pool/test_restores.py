@@ -11,6 +11,7 @@ from plesio.pool.core import coordinator as core
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_submissions import ClientSubmissions
+from plesio.pool.core.clients import BLOCKS
 from plesio.pool.core.lock_table import LOCK
 from plesio.pool.core.options import Recipe, name_of
 from plesio.pool.core.state import SavedPool, freeze, thaw
@@ -60,3 +61,32 @@ def test_a_client_moves_to_the_pools_task_numbers_once_and_only_with_a_new_numbe
         client.begin(number, offset)
         names.append(name_of(client.add(Recipe("m:f"), b"")))
     assert names == ["1-1", "1-2", "2-501", "3-502", "4-503", "5-101"]
+
+
+def published(state: PoolState, number: int, value: bytes) -> int:
+    """Publish a message and take it from its subscription. Return its id."""
+    return last(state, s.Publish(BEN, number, "news", (value,)), s.TakeMessages(BEN, number, "news/mail", 1)).ids[0]
+
+
+def subscribed() -> PoolState:
+    state = started(backup(PoolState()), 1)
+    core.handle(state, 0.0, [s.SubscribeTopic("news", "mail")])
+    return state
+
+
+def test_the_ack_of_a_lost_message_does_not_delete_a_new_message_of_the_subscription() -> None:
+    state = subscribed()
+    saved = backup(state)
+    lost = published(state, 1, b"x")
+    state = started(saved, 2)
+    new = published(state, 2, b"y")
+    last(state, s.SettleMessages(BEN, 3, (lost,), True))
+    assert not state.durable.tasks.records[new].ended
+
+
+def test_messages_of_a_subscription_get_no_id_that_is_in_use() -> None:
+    state = subscribed()
+    last(state, s.Publish(BEN, 1, "news", (b"a", b"b")))
+    state = started(backup(state), 1 + BLOCKS)  # this leader draws the same block
+    last(state, s.Publish(BEN, 3, "news", (b"c",)), s.Publish(BEN, 4, "news", (b"d",)))
+    assert last(state, s.TakeMessages(BEN, 1, "news/mail", 9)).values == (b"a", b"b", b"c", b"d")

@@ -33,6 +33,7 @@ def start_numbers(tx: PoolTransaction, stimulus: s.StartNumbers) -> None:
     newest, by_date = tx.durable.locks.token, int(stimulus.date_s * TOKENS_PER_S)
     tx.emit(f.NumbersStarted(stimulus.term, by_date if by_date > newest else newest + TOKEN_GAP))
     tx.volatile.task_offset = (stimulus.term % BLOCKS + 1) * BLOCK if stimulus.skips_tasks else 0
+    tx.volatile.newest_copy = tx.volatile.task_offset
 
 
 def lacks(state: DurablePool, term: int, seen: int) -> bool:

@@ -76,7 +76,7 @@ class DurablePool:
         self.sessions: dict[int, str] = {}  # by client number: the session id
         self.slots: dict[str, SlotRecord] = {}
         self.topics: dict[str, tuple[str, ...]] = {}  # by topic: names of its subscriptions
-        self.newest_copy = 0  # number of the newest copy of a message to a topic; such copies are tasks of client 0
+        self.newest_copy = 0  # highest number of any copy of a message to a topic; such copies are tasks of client 0
         self.tasks = TaskTable()
         self.locks = LockTable()
 

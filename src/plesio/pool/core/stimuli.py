@@ -14,7 +14,7 @@ class StartNumbers(Stimulus, frozen=True):
     """A new leader has values that no backup contains; see clients.py.
 
     `term`: a random id of this leadership, above 0. `date_s`: seconds since 1970.
-    `skips_tasks`: whether the task numbers of new clients begin in a random block, instead of at 1.
+    `skips_tasks`: whether the task numbers of new clients and of subscriptions begin in a random block, instead of at 1.
     """
 
     term: int

@@ -107,7 +107,8 @@ def publish(tx: PoolTransaction, stimulus: s.Publish) -> None:
     room = 0 if behind else min(len(args), _room(tx, client.session, topic, 0))
     if room:
         tx.volatile.room_claims.remove(topic, 0, client.session)
-        copies = tuple((queue, tx.durable.newest_copy + 1 + i * room) for i, queue in enumerate(queues))
+        first_copy = _number_copies(tx, room * len(queues))
+        copies = tuple((queue, first_copy + i * room) for i, queue in enumerate(queues))
         tx.emit(f.Published(client.number, first, stimulus.priority, args[:room], tx.now_s, copies))
         tx.order(e.AcceptTasks(client.session, first, room, True))
     if room < len(args):
@@ -115,6 +116,18 @@ def publish(tx: PoolTransaction, stimulus: s.Publish) -> None:
         retry_s = MAX_RETRY_S if behind else PUBLISH_RETRY_S
         tasks = e.DeclineTasks(client.session, first + room, len(args) - room, reason, retry_s)
         _postpone(tx, tasks, topic)
+
+
+def _number_copies(tx: PoolTransaction, count: int) -> int:
+    """Reserve `count` task numbers for copies of messages. Return the first one.
+
+    Each leader starts in its own block. After a restore, a client may still ack a copy that the backup lacks.
+    """
+    first = tx.volatile.newest_copy + 1
+    if not tx.volatile.task_offset or any(task_id(0, n) in tx.tasks.records for n in range(first, first + count)):
+        first = tx.durable.newest_copy + 1
+    tx.volatile.newest_copy = first + count - 1
+    return first
 
 
 def _room(tx: PoolTransaction, session: str, destination: Destination, depth: int) -> int:

@@ -176,6 +176,7 @@ class VolatilePool:
         self.displaced_letters = False  # whether the pool has deleted a dead letter for lack of room
         self.delivered_large: set[int] = set()  # ids of tasks to forget as soon as no unfinished task needs their results
         self.task_offset = 0  # new clients give their tasks the numbers above this one; see clients.py
+        self.newest_copy = 0  # this leader's next copy of a message to a topic gets the number above this one
         self.standbys = 0  # only for queries; the coordinator sets it
         self.placements = 0  # how often the scheduler has chosen a slot
         self.refusals = Refusals()
