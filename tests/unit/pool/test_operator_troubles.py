@@ -51,6 +51,14 @@ def test_a_client_that_has_long_waited_still_says_that_its_token_is_refused(
     assert RESTART not in down and RESTART in refused
 
 
+def test_a_task_outlasts_a_stall_of_its_pool_that_ends_a_new_program(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors: list[Exception] = [WireError("stalled")] * 3
+    monkeypatch.setattr(dial, "connect", failing(errors))
+    with pytest.raises(WireError, match="no pool answers"):
+        dial.dial(dial.Address("pool", 1, "token"), NotImplemented, lambda: not errors, -1.0)
+    assert dial.dial(dial.Address("pool", 1, "token", in_task=True), NotImplemented, lambda: not errors, -1.0) is None
+
+
 def test_a_worker_whose_token_is_refused_asks_for_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node, "connect", failing([TokenRefused("no match")]))
     said: list[str] = []

@@ -19,6 +19,7 @@ from plesio.wire.tls import Tls
 from plesio.wire.token_file import read_again
 
 WARN_S = 20.0  # a client tells the user when it has tried to reconnect for this long
+IN_TASK_S = 300.0  # how long a task tries to connect; its pool exists, but may be waiting for its database
 WELCOME_S = 5.0  # how long the pool may take to answer the first message of a new connection
 
 
@@ -52,9 +53,11 @@ def dial(
     """Connect to the pool and send the message that `hello` returns. Retry until the pool answers.
 
     Returns None if `closed()` becomes true. Raises AccessRefused if the pool refuses a new client, and WireError after
-    `timeout_s` seconds. A client that connects again passes timeout_s=None, which sets no limit.
+    `timeout_s` seconds, or in a task after IN_TASK_S. A client that connects again passes None, which sets no limit.
     """
     began_s, warned = time.monotonic(), set[str]()
+    if to.in_task and timeout_s is not None:
+        timeout_s = IN_TASK_S
 
     def attempt() -> Welcome | None:
         if closed():
@@ -69,12 +72,12 @@ def dial(
             to.token, advice = read_again(to.token_file, refused)
             if to.token != refused:
                 return
-        if timeout_s is None and advice not in warned and time.monotonic() - began_s > WARN_S:
-            warned.add(advice)
-            say(f"waiting for the pool at {to} ({error}); {advice}")
         if timeout_s is not None and time.monotonic() - began_s > timeout_s:
             advice = "check that the pool runs at this address, and that its database answers, if it has one"
             raise WireError(f"no pool answers at {to}: {error}; {advice}") from error
+        if advice not in warned and time.monotonic() - began_s > WARN_S:
+            warned.add(advice)
+            say(f"waiting for the pool at {to} ({error}); {advice}")
         if to.restart is not None:
             to.restart()
 
