@@ -162,7 +162,7 @@ def test_an_average_times_out_if_no_slot_stores_its_value(tmp_path: Path, monkey
     monkeypatch.setattr(averaging, "STORE_S", 0.0)
     with plesio.connect(workers=1, folder=tmp_path / "pool") as client:
         busy = client.submit("time:sleep", 10 * WAIT_S)
-        with pytest.raises(TimeoutError, match="the average 'loss' waits for a slot"):
+        with pytest.raises(TimeoutError, match="the average 'loss' timed out while it waited for a slot"):
             client.average("loss", 1.0, rank=0, parties=1, timeout=0.1)
         busy.cancel()
 

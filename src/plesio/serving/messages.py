@@ -142,7 +142,11 @@ class ReplicaNote(WireMessage, frozen=True):
 
 
 class StepPlan(msgspec.Struct, frozen=True, array_like=True):
-    """One call of a language model. `spans`: see PackedStep. `sampling`: for each row; None if its next token is known."""
+    """The input for one call of a language model. `spans` and `sampling` have one entry for each row of the cache.
+
+    `spans`: the positions [start, stop) of the row's new tokens.
+    `sampling`: how to choose the row's next token; None if that token is already known, as within a prompt.
+    """
 
     spans: list[tuple[int, int]]
     tokens: list[int]

@@ -54,8 +54,9 @@ def shrink(modules: Sequence[nn.Module], settings: ReplicaSettings) -> None:
         fused = {x for layer in layers if isinstance(layer, nn.TransformerEncoderLayer) for x in layer.modules()}
         if not (linear := {layer for layer in weighted if type(layer) is nn.Linear} - fused):
             raise UserError(
-                "--int8 found no torch.nn.Linear layer that it can quantize; it looks only in the attributes of your class, "
-                "and skips each TransformerEncoderLayer; keep the model in an attribute, or omit --int8"
+                "--int8 found no torch.nn.Linear layer that it can quantize. It skips the layers inside a "
+                "TransformerEncoderLayer. It finds a model only in an attribute of your class. "
+                "Keep the model in an attribute, or omit --int8"
             )
         for module in modules:
             quantize_(module, Int8WeightOnlyConfig(), lambda layer, _: layer in linear)

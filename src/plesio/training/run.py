@@ -298,7 +298,7 @@ class Run(StateKeeper):
     def units(
         self, n_samples: int, unit_size: int, *, steps: int = 1, epochs: int | None = None, seed: int = 0
     ) -> Iterator[Unit]:
-        """Yield this learner's units: ranges of `unit_size` samples out of `n_samples`, in an order shuffled by `seed`.
+        """Shuffle `n_samples` samples with `seed`, cut them into units of `unit_size`, and yield this learner's units.
 
         In each epoch, each unit goes to exactly one learner. steps: optimizer steps in one unit. epochs: 1 by default;
         `plesio run --epochs` overrides it, and with `--until-tokens` the epochs go on until the run is over.
@@ -375,7 +375,7 @@ def _order(n_samples: int, seed: int, epoch: int) -> np.ndarray[Any, Any]:
 
 
 def join() -> Run:
-    """Return the run that started this script, from any module. If plesio did not start it, the run uses no network."""
+    """Return this script's run. Any module may call this. If plesio did not start the script, the run uses no network."""
     address = os.environ.get("PLESIO_COORDINATOR")
     return _run_at(address, os.environ["PLESIO_NAME"]) if address else Run(None, first=True)
 

@@ -18,7 +18,7 @@ from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, UserError
 from plesio.web.page import access
 
-AT_HELP = "For a pool: only events of this minute, second or hour, e.g. 14:03, 14:03:20 or '2026-11-21 14'."
+AT_HELP = "For a pool: only the events in the given minute, second or hour, e.g. 14:03, 14:03:20 or '2026-11-21 14'."
 HTTPS_HELP = "CERT,KEY: serve HTTPS. `plesio cert` makes the files."
 RUN_TOKEN_HELP = "A copy of the run's token file. Needed with HOST:PORT."
 LINK_HELP = "Start nothing; print a new link for the page that runs for FOLDER."

@@ -53,8 +53,10 @@ def _stored(name: str, future: Future, timeout: float | None) -> Any:
     try:
         return future.result(None if timeout is None else max(timeout, STORE_S))
     except TimeoutError:
-        why = "all slots are busy, or the pool does not answer"
-        raise TimeoutError(f"the average {name!r} waits for a slot that stores its value: {why}; call it again") from None
+        raise TimeoutError(
+            f"the average {name!r} timed out while it waited for a slot to store a value. All slots are busy, or the pool "
+            "does not answer. Call `average` again with the same arguments"
+        ) from None
 
 
 def _wait(name: str, counters: list[Counter], step: int, timeout: float | None) -> None:

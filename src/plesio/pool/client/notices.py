@@ -126,7 +126,7 @@ def note_full_queue(count: int) -> None:
 
 
 def note_unacked(count: int) -> None:
-    """Warn that a client closes with unsettled messages, unless an exception explains this."""
+    """Warn that a client closes with `count` unacked messages. Say nothing if the program has failed with an exception."""
     if not forks.program_has_failed():
         say(
             f"the client closes with unacked messages ({count}), so the pool delivers them again; call message.ack(), or "

@@ -135,7 +135,7 @@ class ClientSubmissions:
             self._cancelled.intersection_update(self.unconfirmed_ids())
 
     def with_cancellations(self, groups: Sequence[Group]) -> Iterator[Group]:
-        """Yield groups that are sent again. Each names its cancelled tasks."""
+        """Yield these groups for sending again. In each Submit, set `cancelled` to the ids of its cancelled tasks."""
         for group in groups:
             ids = self._cancelled and self._cancelled.intersection(self.task_ids(group.first, len(group.args)))
             if ids and isinstance(group, Submit):

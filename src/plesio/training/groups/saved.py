@@ -162,5 +162,5 @@ class SavedFragments:
 
 
 def _parameter_index(name: str) -> str:
-    """Return the parameter's index in the name of an optimizer's state; '' for other names."""
+    """Return INDEX from a name of the form 'optim.OPTIMIZER.INDEX.KEY'. Return '' for any other name."""
     return name.split(".")[2] if name.startswith("optim.") and name.count(".") >= 3 else ""

@@ -27,8 +27,8 @@ NOT_SAVED = (
     "use `run.step`"
 )
 SAVED_AGAIN = (
-    "`run.first` moved to a restarted learner after the first learner's script had ended. If the script saves its best "
-    "model, a worse one may have replaced the best, because the restarted learner has missed earlier results. "
+    "`run.first` moved to a restarted learner after the first learner's script had ended. The restarted learner has "
+    "missed earlier results. So if the script saves its best model, it may have overwritten that model with a worse one. "
     "To prevent that, give the best score to `run.register_for_checkpointing`, and save only when it improves"
 )
 TRAINED_ON = (

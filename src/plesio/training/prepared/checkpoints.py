@@ -230,7 +230,7 @@ class Resumption:
         return bool(self._counters) and counters[-len(self._counters) :] == self._counters
 
     def _begin_epoch(self) -> None:
-        """Note where the script is. Warns once of a checkpoint that may be of this run or of another."""
+        """Record where the script begins an epoch. Warn once if plesio cannot tell which run saved the loaded checkpoint."""
         self._first_step, self._ended = self._script.own_steps, {}
         if not self._begun:
             self._begun = True

@@ -48,7 +48,7 @@ class SnapshotWriter:
         raise await self._errors.get()
 
     async def wait(self, pending: int = 0) -> None:
-        """Wait until at most this many snapshots are not durable yet."""
+        """Wait until at most `pending` snapshots are still being saved."""
         while len(self._pending) > pending:
             await asyncio.shield(next(iter(self._pending.values())))
 

@@ -111,7 +111,10 @@ class Layout:
         return for_flat_parameters(codec, self.names, self.shapes)
 
     def _ranges(self, fragment: Fragment = WHOLE, dense: bool = False) -> tuple[Range, ...]:
-        """Return the ranges of a fragment. `dense`: instead, return those of all parameters without sparse gradients."""
+        """Return the ranges of `fragment`.
+
+        With `dense`, ignore `fragment`, and return the ranges of all parameters whose gradients are not sparse.
+        """
         if dense:
             edges = [0, *(self.starts[index + side] for index in self.sparse for side in (0, 1)), self.numel]
             spans = list(zip(edges[::2], edges[1::2], strict=True))
