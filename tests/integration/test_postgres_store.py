@@ -220,3 +220,38 @@ def test_the_connection_limit_of_the_primary_is_named_although_a_standby_answers
         database.sql("CREATE USER few PASSWORD 'few' CONNECTION LIMIT 1; GRANT CREATE ON SCHEMA public TO few")
         wait_for(lambda: database.sql("SELECT count(*) FROM pg_roles WHERE rolname = 'few'", 1), "the standby has the user")
         asyncio.run(scenario(database, f"postgresql://few:few@{database.url.partition('@')[2]}"))
+
+
+def test_tables_of_another_user_are_refused_and_an_open_schema_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(database: Postgres) -> None:
+        def url(user: str) -> str:
+            return f"postgresql://{user}:pw@{database.url.partition('@')[2]}"
+
+        async with asyncio.timeout(60), AsyncExitStack() as stack:
+            assert "REVOKE CREATE ON SCHEMA public FROM PUBLIC" in await (await opened(stack, url("other"), "x")).risk()
+            database.sql("GRANT ALL ON plesio_heads, plesio_blobs, plesio_notes TO PUBLIC")
+            for victim in (url("victim"), database.url):  # the second one is a superuser
+                with pytest.raises(UserError, match=r"belongs to the database user 'other'.*PLESIO_TRUSTED_USERS=other"):
+                    await opened(stack, victim, "x")
+            await opened(stack, url("member"), "x")
+            monkeypatch.setenv("PLESIO_TRUSTED_USERS", "other")
+            database.sql("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+            assert "REVOKE" not in await (await opened(stack, url("victim"), "x")).risk()
+
+    with Postgres() as database:
+        database.sql("CREATE USER other PASSWORD 'pw'; CREATE USER victim PASSWORD 'pw'")
+        database.sql("CREATE USER member PASSWORD 'pw' IN ROLE other; GRANT CREATE ON SCHEMA public TO PUBLIC")
+        asyncio.run(scenario(database))
+
+
+def test_another_user_cannot_pose_as_a_standby(postgres: Postgres) -> None:
+    async def scenario() -> None:
+        async with asyncio.timeout(60), AsyncExitStack() as stack:
+            store = await opened(stack, postgres.url, "posed")
+            with psycopg.connect(f"postgresql://poser:pw@{postgres.url.partition('@')[2]}", autocommit=True) as poser:
+                for name in (b"host:1".hex(), "zz"):
+                    poser.execute(f"SELECT 1 -- standby of {b'posed'.hex()}: {name}")
+                    assert await store.standbys() == []
+
+    postgres.sql("CREATE USER poser PASSWORD 'pw'")
+    asyncio.run(scenario())

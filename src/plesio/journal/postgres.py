@@ -7,6 +7,7 @@ the database's primary. After `open`, every call waits until a primary answers. 
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from dataclasses import replace
 from itertools import pairwise
@@ -16,6 +17,7 @@ from plesio.errors import Fenced, UserError
 from plesio.journal.leadership import LEASE_S, UNTOUCHED_S, Head, last_deleted
 from plesio.journal.postgres_session import PAUSE_S, PostgresSession, Rows
 from plesio.journal.sqlite import APPLICATION_ID, LAYOUT
+from plesio.permissions import VARIABLE
 
 GRACE_S = 3.0  # after trouble with the database, the leader has this long to renew; connecting again takes up to 2.2 s
 PADDING = bytes(10_000)  # more than a jumbo frame, but little enough for TCP to send it in one round trip
@@ -87,7 +89,18 @@ NOTE_KEYS = "SELECT key FROM plesio_notes WHERE name = %(name)s AND starts_with(
 STANDBY = "SELECT 1 -- standby of {journal}: "
 STANDBYS = """
 SELECT DISTINCT split_part(query, ': ', 2) FROM pg_stat_activity
-WHERE datname = current_database() AND starts_with(query, %(prefix)s) AND query_start > now() - interval '10 s'"""
+WHERE datname = current_database() AND usename = session_user AND starts_with(query, %(prefix)s)
+  AND query_start > now() - interval '10 s'"""
+# Trusted owners: those who control this user or the database, and this user's groups. A superuser is in every group.
+FOREIGN_OWNERS = """
+SELECT relname::text, owner.rolname::text FROM pg_class JOIN pg_roles AS owner ON owner.oid = relowner
+WHERE pg_class.oid IN (to_regclass('plesio_heads'), to_regclass('plesio_blobs'), to_regclass('plesio_notes'))
+  AND NOT pg_has_role(relowner, current_user, 'MEMBER'::text)
+  AND NOT pg_has_role(relowner, (SELECT datdba FROM pg_database WHERE datname = current_database()), 'MEMBER'::text)
+  AND NOT (pg_has_role(relowner, 'MEMBER'::text) AND current_setting('is_superuser') = 'off')"""
+OPEN_SCHEMAS = """
+SELECT quote_ident(nspname) FROM pg_namespace
+WHERE nspname = ANY (current_schemas(false)) AND has_schema_privilege('public'::name, oid, 'CREATE'::text)"""
 REPLICATION = "SELECT current_setting('synchronous_standby_names'), (SELECT count(*) FROM pg_stat_replication)"
 
 
@@ -117,6 +130,12 @@ class PostgresStore:
             raise
 
     async def _check_tables(self) -> None:
+        for table, owner in await self._session.run(FOREIGN_OWNERS):
+            if owner not in os.environ.get(VARIABLE, "").split(","):
+                raise UserError(
+                    f"the table {table} belongs to the database user {owner!r}, who could make plesio run any code; "
+                    f"use another database, or set {VARIABLE}={owner} if you trust that user"
+                )
         for (layout,) in await self._run("SELECT layout FROM plesio_heads WHERE name = %(name)s"):
             if layout != LAYOUT:
                 raise UserError(
@@ -208,6 +227,14 @@ class PostgresStore:
         return sorted(bytes.fromhex(name).decode() for (name,) in await self._run(STANDBYS, prefix=self._standby))
 
     async def risk(self) -> str:
+        risks = [
+            f"all users of the database server may create objects in the schema {schema}, and so could make plesio run "
+            f"any code; run `REVOKE CREATE ON SCHEMA {schema} FROM PUBLIC`"
+            for (schema,) in await self._session.run(OPEN_SCHEMAS)
+        ]
+        return "; also, ".join(filter(None, [await self._risk_of_loss(), *risks]))
+
+    async def _risk_of_loss(self) -> str:
         ((synchronous, standbys),) = await self._session.run(REPLICATION)
         if synchronous:
             return ""

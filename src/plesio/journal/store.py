@@ -97,7 +97,7 @@ class Store(Protocol):
         """Return the sorted names of the standbys, which have recently lost in `elect`. Only a `shared` store has any."""
 
     async def risk(self) -> str:
-        """Return a warning if the server's settings can lose blobs when its machine fails; otherwise ''."""
+        """Return a warning if the server's settings can lose blobs, or let strangers change them; otherwise ''."""
 
     async def close(self) -> None:
         """Disconnect. Idempotent. The journal stays, and so does the leader's lease."""
