@@ -21,7 +21,7 @@ from plesio.pool.client.averaging import average
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.counters import Barrier, Counter, Event
 from plesio.pool.client.dial import Address
-from plesio.pool.client.error_texts import CLOSED, NOT_A_KEY
+from plesio.pool.client.error_texts import CLOSED, NOT_A_KEY, WAITS_FOR_TASKS
 from plesio.pool.client.functions import ExceptionClasses, imported, recipe_of
 from plesio.pool.client.future import Future
 from plesio.pool.client.locks import Lock, ReadWriteLock
@@ -96,7 +96,7 @@ class Client(AsyncExecutor):
                     self._submitter.wait(futures.pop(), timeout)  # `exception` would count as reading a refusal
             except TimeoutError:
                 count, timeout = len(self._submitter.unfinished(self)), None
-                print(f"plesio: waiting for unfinished tasks ({count}); `plesio tasks ls` lists them", file=sys.stderr)
+                print(f"plesio: {WAITS_FOR_TASKS.format(count)}", file=sys.stderr)
 
     def close(self, *, keep_results: bool = False) -> None:
         """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client.

@@ -7,8 +7,13 @@ CLOSED = (
     "shutdown(); for new work, create a new client with plesio.connect()"
 )
 REWOUND = (
-    "the pool at {} has gone back to an earlier state, probably through a restored backup or a power cut. This client has "
-    "lost its locks, counters and events may have older values, and tasks and messages may be lost or repeated; check them"
+    "the pool at {} has gone back to an earlier state, probably through a deleted folder, a restored backup or a power "
+    "cut. This client has lost its locks, counters and events may have older values, and tasks and messages may be lost "
+    "or repeated; check them"
+)
+WAITS_FOR_TASKS = (
+    "waiting for unfinished tasks ({}); `plesio tasks ls` lists them. To end without them, the program can call "
+    "client.close(), which keeps them, or client.shutdown(cancel_futures=True)"
 )
 NOT_A_KEY = (
     "the option key must be a text, not {!r}; write key=str(...), or give the function a key with kwargs={{'key': ...}}"

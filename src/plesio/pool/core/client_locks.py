@@ -6,7 +6,8 @@ in their original order. Every request has a number, by which the pool recognize
 
 from __future__ import annotations
 
-from typing import TypeVar
+from numbers import Integral
+from typing import Any, TypeVar
 
 from plesio.pool.core.effects import LOST, WRONG, GrantLock, RejectRequest, SendReply
 from plesio.pool.core.lock_table import LEASE_S
@@ -50,6 +51,7 @@ class ClientLocks:
     ) -> AccessValue:
         """Create a request that reads or changes a counter or an event. Parameters: see `AccessValue`."""
         check_type(str, name=name)
+        amount, expected = _plain(amount), _plain(expected)
         check_type(int, amount=amount, expected=0 if expected is None else expected)
         return self._await(AccessValue(self.session, self._number(), kind, name, action, amount, expected, fence))
 
@@ -165,3 +167,8 @@ class ClientLocks:
             self._outcomes[number] = RejectRequest(self.session, number, LOST, reason)
         self._unanswered.clear()
         self._held.clear()
+
+
+def _plain(value: Any) -> Any:
+    """Convert an integer of NumPy to an int. Return other values as they are."""
+    return int(value) if isinstance(value, Integral) and not isinstance(value, int) else value
