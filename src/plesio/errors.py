@@ -109,6 +109,10 @@ class TaskFailed(PlesioError):
         self.kind = kind  # the kind of failure: a constant of `plesio.pool.core.failures`
         self.message = message
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Let `multiprocessing` pass this error on. Its pool would hang if it could not create the error again."""
+        return type(self), (self.kind, self.message), vars(self)
+
 
 class TaskCancelled(TaskFailed):
     """The task was cancelled."""

@@ -102,7 +102,13 @@ def _find_class(name: str) -> type[Exception] | None:
 def _combined(original: type) -> type:
     """Return a class that `except original` and `except TaskFailed` both catch."""
     names = {"__module__": original.__module__, "__qualname__": original.__qualname__}
-    return type(original.__name__, (original, TaskFailed), names | {"__str__": lambda self: self.__text__})
+    methods = {"__str__": lambda self: self.__text__, "__reduce__": _reduce}
+    return type(original.__name__, (original, TaskFailed), names | methods)
+
+
+def _reduce(error: TaskFailed) -> tuple[object, ...]:
+    """Let the user's program pickle an error of a combined class. pickle cannot find such a class by its name."""
+    return unpack, (reported(error).kind, reported(error).message, pack(error))
 
 
 def _rebuild(original: type, sent: SentException, kind: str, message: str) -> TaskFailed:

@@ -93,6 +93,7 @@ class PoolHost:
         self._watches = [(name, child, FreezeWatch()) for name, child in children.items() if child is not None]
         self._checked_s = 0.0
         self._journal = JournalWatch(Path(settings.folder))
+        self.node.is_deleted = self._journal.is_lost
 
     def _check(self, now_s: float) -> None:
         # A user may delete the folder of an embedded pool as soon as the program has ended, so that is no error yet.
@@ -204,6 +205,7 @@ class PoolHost:
             withdraw(Path(self.settings.folder))
             self._close_listeners()  # otherwise new clients could connect, and would wait for an answer in vain
             self.failed, self.node.hurry = self.coordinator if code > 0 else self.failed, code > 0
+            self.node.pool_ended = True
             return True
         reason = f": {_last_log_line(self.coordinator)}" if code > 0 else ""
         self.say(f"the coordinator ended ({describe_exit(code)}) and restarts{reason}")

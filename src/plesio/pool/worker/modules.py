@@ -361,11 +361,11 @@ def import_script(path: str) -> ModuleType:
 
 def import_name(name: str) -> str:
     """Return the name under which workers import a module of this process. A script has its path; a notebook has ''."""
-    if name != "__main__" and not name.startswith(SCRIPT):
+    if not (is_main := name in ("__main__", "__mp_main__")) and not name.startswith(SCRIPT):  # see multiprocessing.spawn
         return name
     module = sys.modules.get(name)
     spec, file = getattr(module, "__spec__", None), getattr(module, "__file__", None)
-    if name == "__main__" and spec is not None and spec.parent:  # `python -m package.program`
+    if is_main and spec is not None and spec.parent:  # `python -m package.program`
         return str(spec.name)
     return str(Path(file).resolve()) if file else ""
 

@@ -43,6 +43,7 @@ HEARTBEAT_S = 0.5
 CHECK_S = 0.1  # time between two checks of the slots' timeouts and memory
 SPARE_S = 10.0  # a spare slot ends when it was not needed for this long
 MAX_NESTING = 50  # how many levels deep tasks may wait for each other; each level needs a spare slot
+UNWIND_S = 2.0  # after its pool has ended, how long a node lets interrupted slots flush their files
 DRAIN_S = 30.0  # how long a node waits for running tasks before it ends
 SECOND_SIGNAL_S = 0.5  # a second SIGINT or SIGTERM is ignored if it comes this soon after the first
 FLAP_S, FLAPS = 2.0, 5  # the node warns the user after FLAPS connections in a row that each lasted less than FLAP_S
@@ -100,6 +101,8 @@ class WorkerNode:
         self.unsent: list[s.SlotExited] = []
         self.leaving = False
         self.hurry = False  # whether the node ends without waiting for running tasks, for example after a second signal
+        self.pool_ended = False  # whether this is the node of a host whose coordinator has ended for good
+        self.is_deleted: Callable[[], bool] = lambda: False  # whether the pool's folder is gone, so that no task is wanted
         self.quiet_until_s = 0.0  # before this time, the node does not report that the pool is unreachable
         self._leaving_s = 0.0
         self._waiting: dict[str, int] = {}  # slot -> its task that waits for the pool
@@ -359,6 +362,9 @@ class WorkerNode:
             self._reap()
             self._send_heartbeat()
             time.sleep(0.02)
+            self.hurry |= self.is_deleted()
+        if self.pool_ended:
+            self._interrupt_tasks()
         for slot in self.slots:
             if slot.alive:
                 slot.kill(failures.LOST, "its worker ended")
@@ -366,6 +372,17 @@ class WorkerNode:
                     os.waitpid(slot.process.pid, 0)
         if self.channel is not None:
             self.channel.close()
+
+    def _interrupt_tasks(self) -> None:
+        """Stop the running tasks, and wait a moment. A killed slot would lose what earlier tasks have written to files."""
+        until_s = time.monotonic() + UNWIND_S
+        while (alive := [slot for slot in self.slots if slot.alive]) and time.monotonic() < until_s:
+            for slot in alive:
+                slot.signal(signal.SIGTERM)
+                if id := slot.running:
+                    slot.stop_task(id, UNWIND_S)
+            time.sleep(0.05)
+            self._reap()
 
 
 def main() -> None:

@@ -28,7 +28,10 @@ class StateKeeper(GroupMember):
 
         self._refuse_group("run.register_for_checkpointing(...)")
         if not self._prepared:
-            raise UserError("run.register_for_checkpointing(...) was called before run.prepare(...); swap the two calls")
+            raise UserError(
+                "run.register_for_checkpointing(...) was called before run.prepare(...); swap the two calls. "
+                "With a Trainer, call it in a callback: in on_train_begin (transformers) or on_train_start (Lightning)"
+            )
         check_objects(objects)
         if self.script is not None:
             self.script.kept.register(objects)
