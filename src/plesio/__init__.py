@@ -33,4 +33,7 @@ def __getattr__(name: str) -> Any:
         import plesio.pool.client
 
         return getattr(plesio.pool.client, name)
-    raise AttributeError(f"module 'plesio' has no attribute {name!r}")
+    import plesio.errors
+
+    mend = "; import it from plesio.errors" if name[:1].isupper() and hasattr(plesio.errors, name) else ""
+    raise AttributeError(f"module 'plesio' has no attribute {name!r}{mend}")

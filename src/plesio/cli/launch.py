@@ -250,6 +250,8 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     finally:
         unsaved = [*supervisor.lasting_warnings(), *supervisor.stream_warnings()]
         summary = _write_report(run_dir, *unsaved) if supervisor.reports else {}
+        if summary.get("first_learner_died") and "FileNotFoundError" in str(supervisor.error):
+            say(f"warning: {UNSAVED}")  # a failed run prints no summary
     if copy is not None:
         remote.finish(copy)
     if summary:
@@ -359,9 +361,7 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions) 
         lines += [
             f"{summary['tokens']} tokens in {summary['wall_s']:.0f} s, {rounds}; {took_part}",
             _loss("training loss", summary, "train_loss", "log it with `run.log(loss=loss)`"),
-            _loss(
-                "held-out loss", summary, "val_loss", "give run.prepare(..., evaluate=fn) a function that returns it"
-            ),
+            _loss("held-out loss", summary, "val_loss", "give run.prepare(..., evaluate=fn) a function that returns it"),
         ]
     elif summary["finished"]:
         lines.append("nothing was trained; did the script's loop get any data?")

@@ -1,5 +1,5 @@
 # prints: got 4
-# prints: ZeroDivisionError True
+# prints: ZeroDivisionError True raised
 # prints: BadRow True row 7
 # prints: TaskFailed True timed out
 """The children of a multiprocessing pool submit functions of their script, and pass the tasks' errors to their parent."""

@@ -154,7 +154,7 @@ class Resumption:
         if bookmark is not None:
             self._on_bookmark(bookmark)
         self._early = script.late and is_of_this_run(loaded_steps, script.engine.arrivals.steps)
-        self._warned = self._begun = False
+        self._warned, self.epochs_begun = False, 0
         base = script.engine.push_log.base  # after a roll-back to the first version, a restarted learner is not late
         self._unchecked = script.late or (base is not None and base.lineage > 1)  # whether NO_POSITION may still be due
         self._counters: list[tuple[str, int]] = []  # the script's loop variables when its newest epoch began
@@ -232,8 +232,8 @@ class Resumption:
     def _begin_epoch(self) -> None:
         """Record where the script begins an epoch. Warn once if plesio cannot tell which run saved the loaded checkpoint."""
         self._first_step, self._ended = self._script.own_steps, {}
-        if not self._begun:
-            self._begun = True
+        self.epochs_begun += 1
+        if self.epochs_begun == 1:
             notes.add("begun", self.run, not (self._script.late or steps_taken(self._script.optimizers)))
         self._counters = place.loop_counters() if self._notes_due else []
         self._path = place.call_path() if self._counters else ""

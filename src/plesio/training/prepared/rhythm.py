@@ -1,6 +1,23 @@
 """Computes a schedule's position from how often the script calls `scheduler.step()`."""
 
+from plesio.training.protocol import SCHEDULE_ANEW, TOO_EARLY
+
 FEWEST_SAMPLES, MOST_SAMPLES = 5, 64  # for `Rhythm.usual_calls`
+ESTIMATED = (
+    "this learner was restarted or joined late, and the script does not call `step()` of its {} in every step. So plesio "
+    "can only estimate how far that schedule has got, after the next two calls; this learner's learning rate may be wrong. "
+    "Call `step()` in every step, as with StepLR(optimizer, step_size=200), or compute the rate from `run.step`"
+)
+JUMPS = (
+    "the script calls `step()` of its {} only every {} steps of this learner. So the learning rate changes in larger jumps "
+    "than without plesio, and differs between the learners. Call the scheduler after each step of the optimizer, and give "
+    "it the interval, as with the `step_size` of StepLR; or compute the rate from `run.step`. If the schedule counts "
+    f"epochs, it can {TOO_EARLY}; then make the scheduler after run.prepare(...)"
+)
+BEGINS_ANEW = (
+    f"the script continues from its checkpoint after {{}} epochs, but its {{}} {SCHEDULE_ANEW}. Unless you want a new "
+    "schedule here, save and load the scheduler's state, too. Or pass `last_epoch` when you make the scheduler"
+)
 
 
 def position(steps: int, own_steps: int, calls: int, early: int) -> int:

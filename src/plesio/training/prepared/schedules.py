@@ -9,27 +9,15 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
+from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from plesio.processes import logs
 from plesio.training.learner.last_rate import LastRate
 from plesio.training.prepared.checkpoints import Resumption
-from plesio.training.prepared.rhythm import Rhythm, position
-from plesio.training.protocol import TOO_EARLY
+from plesio.training.prepared.rhythm import BEGINS_ANEW, ESTIMATED, JUMPS, Rhythm, position
 
 START = "plesio_start"  # a scheduler's attribute: (the run, how many steps the scheduler had taken before that run)
 SLACK = 16  # a schedule may end this many steps before the run, because the run's number of steps is an estimate
-ESTIMATED = (
-    "this learner was restarted or joined late, and the script does not call `step()` of its {} in every step. So plesio "
-    "can only estimate how far that schedule has got, after the next two calls; this learner's learning rate may be wrong. "
-    "Call `step()` in every step, as with StepLR(optimizer, step_size=200), or compute the rate from `run.step`"
-)
-JUMPS = (
-    "the script calls `step()` of its {} only every {} steps of this learner. So the learning rate changes in larger jumps "
-    "than without plesio, and differs between the learners. Call the scheduler after each step of the optimizer, and give "
-    "it the interval, as with the `step_size` of StepLR; or compute the rate from `run.step`. If the schedule counts "
-    f"epochs, it can {TOO_EARLY}; then make the scheduler after run.prepare(...)"
-)
 
 
 class Moment(NamedTuple):
@@ -98,8 +86,10 @@ class Following:
         """Before the scheduler's next step: find out how many of its steps so far were steps of this run."""
         settled, self.settled = self.settled, True
         counting = scheduler._schedulers[0] if isinstance(scheduler, ChainedScheduler) else scheduler  # a chain has no count
-        if settled or (taken := getattr(counting, "last_epoch", 0)) <= 0:
+        if settled:
             return
+        if (taken := getattr(counting, "last_epoch", 0)) <= 0:
+            return self._warn_if_anew(scheduler)
         resumption, (run, before) = self.script.resumption, getattr(scheduler, START, ("", 0))
         resumed = resumption.resumed or resumption.resumed_without_bookmark
         if run == resumption.run:
@@ -109,6 +99,13 @@ class Following:
         else:
             setattr(scheduler, START, (resumption.run, taken))
             self.done, self.start = 0, None if self.loaded or self.forwards else self.start
+
+    def _warn_if_anew(self, scheduler: Any) -> None:
+        """Warn if a schedule of epochs takes its first step after the first epoch of a script that has skipped epochs."""
+        resumption = self.script.resumption
+        is_timeless = isinstance(scheduler, ExponentialLR) or getattr(scheduler, "step_size", 0) == 1
+        if self.script.between_passes and resumption.epoch > 0 and resumption.epochs_begun == 1 and not is_timeless:
+            logs.warn(BEGINS_ANEW.format(resumption.epoch, type(scheduler).__name__))
 
     def is_forwarded(self) -> bool:
         """Return whether this call moves the scheduler to a checkpoint's place, as `for _ in range(start)` does."""
