@@ -71,6 +71,17 @@ def test_the_table_has_the_median_and_the_range_of_the_same_repetitions() -> Non
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
 
 
+def test_the_later_repetitions_are_summed_up() -> None:
+    tables = [{(x["method"], x["mbps"]): x["reached"] for x in file["cells"]} for file in load("readme_check/table*.json")]
+    own, peer, alone = (
+        [table[key]["seconds"] for table in tables]
+        for key in (("default", 100), ("ddp:powersgd16-fp16", 100), ("script:alone", 0))
+    )
+    assert f"In {len(own)} later ones, plesio did better at 100 Mbit/s: its median was {median(own):.0f} s." in README
+    assert f"PowerSGD won {sum(map(operator.lt, peer, own))} of them, and one machine alone won none" in README
+    assert not any(map(operator.lt, alone, own))
+
+
 def test_the_longer_run_has_the_medians_of_all_files_without_powersgds_handicap() -> None:
     older = {"", "again", "third", "fourth", "fifth", "sixth", "seventh", "eighth", "ninth"}
     files = [path.stem for path in RESULTS.glob("links_text*/longer*.json") if path.stem.partition("_")[2] not in older]
