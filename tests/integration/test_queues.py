@@ -223,6 +223,21 @@ def test_every_subscription_gets_each_message_and_a_slow_one_does_not_delay_the_
     assert fast.drain() == ["more"]
 
 
+def test_a_removed_subscription_leaves_only_a_queue_with_its_own_settings(client: Client) -> None:
+    topic = client.topic("sessions")
+    plain, _ = topic.subscribe("plain"), topic.subscribe("narrow").set(capacity=2)
+    topic.publish(1).result(WAIT_S)
+    held = plain.get(WAIT_S)
+    topic.unsubscribe("plain")
+    topic.unsubscribe("narrow")
+    held.ack(wait=True)
+    names = str(client.ask("queues", timeout=WAIT_S))
+    assert "sessions/narrow" in names and "sessions/plain" not in names
+    plain = topic.subscribe("plain")
+    topic.publish(2).result(WAIT_S)
+    assert plain.drain() == [2]
+
+
 def test_messages_that_a_client_took_are_requeued_when_it_closes(client: Client, folder: Path) -> None:
     queue = client.queue("left")
     queue.put_many(range(5))

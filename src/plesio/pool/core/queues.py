@@ -55,6 +55,8 @@ def subscribe(tx: PoolTransaction, stimulus: s.SubscribeTopic) -> None:
     elif not stimulus.on and stimulus.name in names:
         tx.emit(f.TopicSet(stimulus.topic, tuple(name for name in names if name != stimulus.name)))
         _cancel_all(tx, queue)
+        if queue in tx.tasks.queues and tx.tasks.queues[queue].settings == QueueSettings():
+            tx.emit(f.QueueRemoved(queue))  # a queue with its own settings stays, for a later subscription
         if len(tx.volatile.unsubscribed) >= MAX_REMOVED:
             tx.volatile.unsubscribed.clear()
         tx.volatile.unsubscribed.add(queue)
