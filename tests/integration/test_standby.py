@@ -428,3 +428,28 @@ def test_a_server_that_only_reads_is_called_a_standby(
 ) -> None:
     url = f"{postgres.url}?options=-cdefault_transaction_read_only%3Don"
     assert "only a standby or a read-only server answers" in typed_in(tmp_path, "up", "--store", url, code=1)
+
+
+def coordinators_of(pid: int) -> list[int]:
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    return [int(x) for x in children if os.path.realpath(f"/proc/{x}/fd/2").endswith("coordinator.log")]
+
+
+def test_the_task_of_a_host_whose_coordinator_fails_runs_again(postgres: Postgres, tmp_path: Path) -> None:
+    url, began = f"{postgres.url}?journal=expelled", tmp_path / "began"
+    (tmp_path / "jobs.py").write_text(
+        "import os, time\ndef work():\n    if not os.path.exists('began'):\n        os.mkdir('began')\n"
+        "        time.sleep(600)\n    return 'done'\n"
+    )
+    with host(tmp_path, "a", url, "this machine leads", "--workers", "0"), attach(tmp_path / "a") as client:
+        postgres.sql("CREATE USER expelled PASSWORD 'old'; GRANT ALL ON plesio_heads, plesio_blobs TO expelled")
+        postgres.sql("GRANT ALL ON plesio_notes TO expelled")
+        with host(tmp_path, "b", f"postgresql://expelled:old@{url.partition('@')[2]}", "is a standby", "--standby") as b:
+            future = client.submit("jobs:work")
+            wait_for(began.exists, "the task runs", WAIT_S)
+            postgres.sql("ALTER USER expelled PASSWORD 'new'")
+            wait_for(lambda: coordinators_of(b.pid), "the standby has a coordinator", WAIT_S)
+            os.kill(coordinators_of(b.pid)[0], signal.SIGKILL)
+            assert b.wait(WAIT_S) == 2
+        with host(tmp_path, "c", url, "is a standby", "--standby"):
+            assert future.result(WAIT_S) == "done"

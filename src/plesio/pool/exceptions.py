@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import copyreg
 import functools
+import operator
 import os
 import sys
 from typing import Any
@@ -102,13 +104,23 @@ def _find_class(name: str) -> type[Exception] | None:
 def _combined(original: type) -> type:
     """Return a class that `except original` and `except TaskFailed` both catch."""
     names = {"__module__": original.__module__, "__qualname__": original.__qualname__}
-    methods = {"__str__": lambda self: self.__text__, "__reduce__": _reduce}
-    return type(original.__name__, (original, TaskFailed), names | methods)
+    methods = {"__str__": lambda self: vars(self).get("__text__", Exception.__str__(self)), "__reduce__": _reduce}
+    # A DataLoader's worker pickles the class of an error, and hangs if that fails. The class then becomes `original`.
+    metaclass: Any = type("Combined", (type(original),), {})
+    copyreg.pickle(metaclass, lambda _: (operator.getitem, ([original], 0)))
+    return metaclass(original.__name__, (original, TaskFailed), names | methods)  # type: ignore[no-any-return]
 
 
 def _reduce(error: TaskFailed) -> tuple[object, ...]:
     """Let the user's program pickle an error of a combined class. pickle cannot find such a class by its name."""
-    return unpack, (reported(error).kind, reported(error).message, pack(error))
+    own = {name: value for name, value in vars(error).items() if name in ("kind", "message", "__notes__")}
+    return _unpickle, (reported(error).kind, reported(error).message, pack(error), own)
+
+
+def _unpickle(kind: str, message: str, data: bytes, own: dict[str, Any]) -> TaskFailed:
+    error = unpack(kind, message, data)
+    vars(error).update(own)
+    return error
 
 
 def _rebuild(original: type, sent: SentException, kind: str, message: str) -> TaskFailed:

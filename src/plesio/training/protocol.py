@@ -321,7 +321,7 @@ TRAINED_TWICE = "some samples were trained twice"
 WRONG_SCORES = "return wrong scores"
 WRONG_MEAN = "If a mean divides by that length"
 NEW_ESTIMATE = "estimates its step size anew"
-SCHEDULE_ANEW = "counts from 0 again, so the learning rate changes too late"
+SCHEDULE_ANEW = "counts from 0 again, so the learning rate may change too late"
 WRONG_RATE = (
     "the schedule has run past its end", SCHEDULE_ANEW,
     "but the run's was", "but the run had", "with the last learning rate", "the learning rate has ended at", NEW_ESTIMATE,

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import abc
 import json
+import pickle
 import subprocess
 import sys
 import traceback
@@ -97,3 +99,19 @@ def test_an_exceptions_own_kind_and_message_do_not_hide_those_of_the_pool() -> N
     vars(raised := ValueError()).update(kind="lost", message={"code": 7})
     error = unpack("raised", "the traceback", pack(raised))
     assert (error.message, reported(error).kind, reported(error).message) == ({"code": 7}, "raised", "the traceback")
+
+
+class ApiError(Exception, metaclass=abc.ABCMeta):
+    def __init__(self, kind: str, message: str) -> None:
+        super().__init__(message)
+        self.kind, self.message = kind, message
+
+
+@pytest.mark.parametrize("raised", [*ERRORS, ApiError("quota", "too many")], ids=lambda error: type(error).__name__)
+def test_a_program_can_pickle_an_error_and_its_class(raised: Exception) -> None:
+    error = unpack("raised", "the traceback", pack(raised))
+    error.add_note("in row 7")
+    again, kind = pickle.loads(pickle.dumps((error, type(error))))  # noqa: S301  a DataLoader's worker sends the class
+    assert type(again) is type(error) and kind is type(raised)
+    assert (str(again), again.kind, again.message) == (str(error), error.kind, error.message)
+    assert again.__notes__ == error.__notes__

@@ -101,7 +101,7 @@ class WorkerNode:
         self.unsent: list[s.SlotExited] = []
         self.leaving = False
         self.hurry = False  # whether the node ends without waiting for running tasks, for example after a second signal
-        self.pool_ended = False  # whether this is the node of a host whose coordinator has ended for good
+        self.pool_ended = False  # whether this is the node of an embedded pool that has ended
         self.is_deleted: Callable[[], bool] = lambda: False  # whether the pool's folder is gone, so that no task is wanted
         self.quiet_until_s = 0.0  # before this time, the node does not report that the pool is unreachable
         self._leaving_s = 0.0

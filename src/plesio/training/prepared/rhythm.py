@@ -15,8 +15,8 @@ JUMPS = (
     f"epochs, it can {TOO_EARLY}; then make the scheduler after run.prepare(...)"
 )
 BEGINS_ANEW = (
-    f"the script continues from its checkpoint after {{}} epochs, but its {{}} {SCHEDULE_ANEW}. Unless you want a new "
-    "schedule here, save and load the scheduler's state, too. Or pass `last_epoch` when you make the scheduler"
+    f"the script continues from its checkpoint after {{}} epochs, but its {{}} {SCHEDULE_ANEW}. Ignore this if your "
+    "schedule allows for the skipped epochs. Otherwise save and load the scheduler's state, too, or give it `last_epoch`"
 )
 
 
