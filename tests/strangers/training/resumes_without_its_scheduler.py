@@ -1,7 +1,7 @@
 # run: plesio run --learners 1 FILE whole; plesio run --learners 1 FILE partial
 # prints: whole: the rate at the end is 0.001
-# prints: ...the script continues from its checkpoint after 3 epochs, but its MultiStepLR counts from 0 again...
 # prints: partial: the rate at the end is 0.01
+# prints: ...the script continues from its checkpoint after 3 epochs, but its MultiStepLR counts from 0 again...
 # never: after 3 epochs, but its StepLR
 """As in CGCNN, a checkpoint can lack the scheduler's state. A learner dies after its third epoch."""
 
