@@ -91,7 +91,8 @@ STANDBYS = """
 SELECT DISTINCT split_part(query, ': ', 2) FROM pg_stat_activity
 WHERE datname = current_database() AND usename = session_user AND starts_with(query, %(prefix)s)
   AND query_start > now() - interval '10 s'"""
-# Trusted owners: those who control this user or the database, and this user's groups. A superuser is in every group.
+# plesio trusts an owner who is a member of this role or of the database's owner, as every superuser is.
+# It also trusts this role's groups, unless this role is a superuser, because a superuser is in all groups.
 FOREIGN_OWNERS = """
 SELECT relname::text, owner.rolname::text FROM pg_class JOIN pg_roles AS owner ON owner.oid = relowner
 WHERE pg_class.oid IN (to_regclass('plesio_heads'), to_regclass('plesio_blobs'), to_regclass('plesio_notes'))

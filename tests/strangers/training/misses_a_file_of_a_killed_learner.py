@@ -28,6 +28,6 @@ for epoch in range(5):
     if epoch == 2 and not Path("killed").exists():
         Path("killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
-    if run.first and not run.replaying and not (epoch == 2 and Path("killed").exists()):
+    if run.first and not run.replaying and epoch != 2:  # a replay may or may not include the epoch of the kill
         torch.save(model.state_dict(), f"{epoch}.pt")
 print(sum(torch.load(f"{epoch}.pt")["bias"] for epoch in range(5)) / 5)

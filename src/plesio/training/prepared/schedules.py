@@ -101,7 +101,7 @@ class Following:
             self.done, self.start = 0, None if self.loaded or self.forwards else self.start
 
     def _warn_if_anew(self, scheduler: Any) -> None:
-        """Warn if a schedule of epochs takes its first step after the first epoch of a script that has skipped epochs."""
+        """Warn if the script has skipped epochs, but its scheduler of epochs is still at step 0."""
         resumption = self.script.resumption
         is_timeless = isinstance(scheduler, ExponentialLR) or getattr(scheduler, "step_size", 0) == 1
         if self.script.between_passes and resumption.epoch > 0 and resumption.epochs_begun == 1 and not is_timeless:
