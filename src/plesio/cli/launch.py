@@ -183,7 +183,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     if tls and store:
         stores.check_verified(store)
     if spec.ranks > 1 and (store or options.url or options.region):
-        raise UserError("--ranks cannot be combined with --store, --dir or --region; remove one of them")
+        raise UserError("--ranks cannot be combined with --store, PLESIO_STORE, --dir or --region; omit these, or --ranks")
     ranks = LocalRanks(spec.ranks, options.own_ranks, address[0], token="-")
     names = ranks.names(f"learner-{i}" for i in range(spec.started_learners))
     slowdowns = faults.read_slowdowns(options.slow, spec.started_learners)

@@ -234,9 +234,9 @@ class PlesioStrategy(SingleDeviceStrategy):
         return float(self.lightning_module.trainer.num_training_batches - self._added)
 
     def _equal_part(self) -> int | None:
-        """Return how many batches this learner trains in this epoch; None if its only loader decides that.
+        """Return how many batches this learner trains in this epoch; None if its single loader ends the epoch.
 
-        With several loaders, a stream or a limit on shuffled batches, Lightning counts. Then learners take equal parts.
+        Several loaders, a stream or a limit on shuffled batches make Lightning end the epoch. Then parts are equal.
         """
         trainer, script, loader = self.lightning_module.trainer, self.run.script, self._loaders[0]
         if self._trained:

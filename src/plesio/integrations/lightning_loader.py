@@ -94,7 +94,7 @@ class EpochLoader:
             self._divided.accumulation.fills = False  # Lightning's loop ends with the last real batch
 
     def _must_split(self) -> bool:
-        """Return whether Lightning reloads a loader with equal parts. A dealt loader would lose data at each reload."""
+        """Return whether learners take equal parts and Lightning reloads the loader. Dealing would lose data at reloads."""
         reloads = bool(self._trainer.reload_dataloaders_every_n_epochs)
         return reloads and isinstance(self._loader, DataLoader) and self._equal_part() is not None
 

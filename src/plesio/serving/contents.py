@@ -81,7 +81,7 @@ def _checksum(path: str) -> str:
 
 
 def other_code(contents: Contents, model: str) -> str:
-    """Return the names of the files of `model` that differ between this machine and a replica, or ''.
+    """Compare the config.json or Python code of `model` here with a replica's. Return the names that differ, or ''.
 
     `contents`: the checksums of what the replica has loaded.
     """

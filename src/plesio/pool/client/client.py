@@ -217,9 +217,9 @@ class Client(AsyncExecutor):
     def flush(self, timeout: float = 60.0) -> None:
         """Wait until the pool has stored all tasks, messages and commands, such as `cancel`. Raises TimeoutError.
 
-        If the pool has refused tasks whose futures you have not read, raises the first of these errors; later calls do not.
+        If the pool refused tasks and you have not read their futures, raises one error for all of them: the oldest.
         Without this call, the client prints such a refusal to stderr after 3 seconds, or when it closes.
-        Outside of tasks, a non-main thread with new submissions does not wait for those of other running non-main threads.
+        A background thread with new submissions skips those of other live background threads, unless it runs in a task.
         """
         cancel_abandoned(self._submitter)
         self._submitter.confirm(timeout)

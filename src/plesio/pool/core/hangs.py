@@ -2,9 +2,9 @@
 
 See docs/decisions/0021-hangs-in-a-pool.md.
 
-A task can also wait without end because all slots run concurrent tasks. Only another concurrent task may join such a slot,
-but the pool learns from a slot whether a function is concurrent. So it asks a busy slot about a new function, and tells
-the user if a plain function keeps waiting.
+A task can also wait for ever if all slots run concurrent (async or thread) tasks, because only such tasks share a slot.
+The pool cannot tell whether a new function is concurrent, so it asks a busy slot to import it. If the function is not
+concurrent and its task keeps waiting, the pool tells the user.
 """
 
 from __future__ import annotations

@@ -222,7 +222,7 @@ class TensorCluster(Cluster):
         return TensorSynchronizer(self.world, self.network, self.disk, incarnation, self.faults.point)
 
     def held_out(self, snapshot: str = "") -> float:
-        """Return the held-out loss of a snapshot. Default: the newest committed one; before the run, the new model."""
+        """Return the held-out loss of `snapshot`, else of the newest committed snapshot, else of the initial model."""
         torch.manual_seed(self.world.seed)
         replica = Replica(*self.script.make(), self.script.held_out)
         if name := snapshot or self.reference.snapshot:

@@ -1,6 +1,6 @@
-"""The synchronizer of a run whose learners are groups. It keeps the order of events, and holds no model.
+"""The synchronizer of a run whose learners are groups of ranks (`--ranks`). It orders the events, but holds no model.
 
-Fragment synchronizers hold the pieces of pushes and versions. The coordinator notices no difference.
+Fragment synchronizers (owner.py) hold the pieces of pushes and versions. The coordinator sees one ordinary synchronizer.
 """
 
 from __future__ import annotations

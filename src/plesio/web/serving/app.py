@@ -98,7 +98,7 @@ class ServingApp(Guard):
         self, scope: Scope, send: Send, write: Callable[[RequestOutput], Any], kind: Kind, body: bytes, stream: bool,
         **options: Any,
     ) -> None:  # fmt: skip
-        """Run a request and answer it. `write`: turns an output into events if the request is streamed, else into JSON."""
+        """Run a request and answer it. `write` formats an output: as events with `stream`, and as JSON without it."""
         began_s, (priority, deadline_s) = time.monotonic(), _urgency(scope)
         with self.service.request(kind, body, stream=stream, priority=priority, **options) as outputs:
             output = await _next_output(outputs, deadline_s)
