@@ -54,7 +54,8 @@ def _module_name(name: str) -> str:
 def pack(error: BaseException) -> bytes:
     """Encode an exception, but skip attributes that cannot be sent. Return b'' if the exception itself cannot be sent."""
     try:
-        values = {name: value for name in BUILT_IN if (value := getattr(error, name, None)) is not None} | vars(error)
+        known = (name for name in BUILT_IN if hasattr(type(error), name))  # others would call the error's `__getattr__`
+        values = {name: value for name in known if (value := getattr(error, name, None)) is not None} | vars(error)
         if isinstance(error, TaskFailed):  # a child task failed; its kind and traceback do not describe this task
             values = {name: value for name, value in values.items() if name not in ("kind", "message")}
         attributes = {}
@@ -104,9 +105,11 @@ def _find_class(name: str) -> type[Exception] | None:
 def _combined(original: type) -> type:
     """Return a class that `except original` and `except TaskFailed` both catch."""
     names = {"__module__": original.__module__, "__qualname__": original.__qualname__}
-    methods = {"__str__": lambda self: vars(self).get("__text__", Exception.__str__(self)), "__reduce__": _reduce}
+    methods = {"__str__": lambda self: self.__text__, "__reduce__": _reduce}
+    # `type(error)(text)` makes an error of the original class, because no task has raised that one.
+    call = {"__call__": lambda _, *args, **kwargs: original(*args, **kwargs)}
     # A DataLoader's worker pickles the class of an error, and hangs if that fails. The class then becomes `original`.
-    metaclass: Any = type("Combined", (type(original),), {})
+    metaclass: Any = type("Combined", (type(original),), call)
     copyreg.pickle(metaclass, lambda _: (operator.getitem, ([original], 0)))
     return metaclass(original.__name__, (original, TaskFailed), names | methods)  # type: ignore[no-any-return]
 

@@ -1,9 +1,14 @@
-# run: python FILE first a; python FILE delete a; python FILE first b; python FILE again b
-# prints: delete: the old task was stopped; rows: 3
-# prints: again: the old task was stopped; rows: 3
+# run: for x in "plain rm" "locked again" "coroutine rm" "waiter again"; do python FILE $x first; python FILE $x; done
+# prints: plain: the old task has ended; rows: 3; its input still exists
+# prints: locked: the old task has ended; rows: 3; its input still exists
+# prints: coroutine: the old task has ended; rows: 3; its input still exists
+# prints: waiter: the old task has ended; rows: 3; its input still exists
 """A user presses Ctrl-C while a long task runs. The next program deletes the pool's folder, or starts the pool again."""
 
+import asyncio
+import contextlib
 import functools
+import os
 import shutil
 import sys
 import time
@@ -21,36 +26,66 @@ def add_row(name):
     rows(name).write("row\n")
 
 
-def render(name):
+@contextlib.contextmanager
+def upload(name):
+    if not Path(f"{name}.input").exists():  # a rerun does not touch the first execution's file
+        Path(f"{name}.input").write_text(str(os.getpid()))
     try:
-        Path(f"{name}.began").touch()
-        time.sleep(600)
+        yield
     finally:
-        Path(f"{name}.stopped").touch()
+        if Path(f"{name}.input").read_text() == str(os.getpid()):
+            Path(f"{name}.input").rename(f"{name}.deleted")
+
+
+def plain(name):
+    with upload(name):
+        time.sleep(600)
+
+
+def locked(name):
+    with plesio.connect().lock("render"):
+        plain(name)
+
+
+async def coroutine(name):
+    with upload(name):
+        await asyncio.sleep(600)
+
+
+def waiter(name):
+    with upload(name):
+        plesio.connect().queue("empty").get()
 
 
 def wait_for(condition):
     until_s = time.monotonic() + 100
-    while not condition() and time.monotonic() < until_s:
+    while not (value := condition()) and time.monotonic() < until_s:
         time.sleep(0.05)
-    return condition()
+    return value
+
+
+def pid_of(name):
+    return "".join(path.read_text() for path in (Path(f"{name}.input"), Path(f"{name}.deleted")) if path.exists())
 
 
 if __name__ == "__main__":
-    how, name = sys.argv[1:]
-    if how == "first":
+    name, how = sys.argv[1:3]
+    if "first" in sys.argv:
         client = plesio.connect(workers=1, folder=name)
         for _ in range(3):
             client.submit(add_row, name).result(120)
-        client.submit(render, name)
-        wait_for(Path(f"{name}.began").exists)
+        client.submit(globals()[name], name)
+        wait_for(lambda: pid_of(name))
         raise SystemExit(130)  # a KeyboardInterrupt would also end the shell of this test
-    if how == "delete":
+    process = Path("/proc", pid_of(name))
+    if how == "rm":
         shutil.rmtree(name, ignore_errors=True)
     else:
         wait_for(lambda: not Path(name, "address.json").exists())
         with plesio.connect(workers=1, folder=name) as client:
             client.queue("default").remove()
-    if wait_for(Path(f"{name}.stopped").exists):
-        wait_for(Path(f"{name}.rows").read_text)
-        print(f"{how}: the old task was stopped; rows:", len(Path(f"{name}.rows").read_text().split()))
+    if wait_for(lambda: not process.exists()):
+        count, state = len(Path(f"{name}.rows").read_text().split()), "is gone"
+        if Path(f"{name}.input").exists():
+            state = "still exists"
+        print(f"{name}: the old task has ended; rows: {count}; its input {state}")

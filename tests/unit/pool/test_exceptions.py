@@ -115,3 +115,16 @@ def test_a_program_can_pickle_an_error_and_its_class(raised: Exception) -> None:
     assert type(again) is type(error) and kind is type(raised)
     assert (str(again), again.kind, again.message) == (str(error), error.kind, error.message)
     assert again.__notes__ == error.__notes__
+
+
+def test_an_http_error_keeps_its_class_when_it_is_passed_on() -> None:
+    error = unpack("raised", "trace", pack(HTTPError("http://a", 404, "Not Found", None, None)))
+    again = unpack("raised", "the parent's trace", pack(error))
+    assert isinstance(again, HTTPError) and again.code == 404
+
+
+@pytest.mark.parametrize("kind", [ValueError, pickle.PickleError])
+def test_a_program_can_raise_a_new_error_of_the_same_type(kind: type[Exception]) -> None:
+    error = unpack("raised", "trace", pack(kind("bad")))
+    new = pickle.loads(pickle.dumps(type(error)(f"row 7: {error}")))  # noqa: S301
+    assert (type(new), str(new)) == (kind, "row 7: bad")

@@ -364,7 +364,7 @@ class Topic:
         return queue
 
     def unsubscribe(self, name: str) -> None:
-        """Remove a subscription and the messages in its queue. Like `subscribe`, this waits up to 10 s for the pool."""
+        """Remove a subscription and its messages. Its queue stays if you changed its settings. Waits up to 10 s."""
         self._connection.requests.remove(s.SubscribeTopic(self.name, self._checked(name), False), ANSWER_S)
 
     def _checked(self, name: str) -> str:

@@ -30,7 +30,7 @@ from plesio.pool.worker import context, open_files
 from plesio.pool.worker.concurrent import REPLACED, ConcurrentTasks
 from plesio.pool.worker.settings import SlotSettings
 from plesio.pool.worker.slot import WorkerSlot
-from plesio.pool.worker.slot_process import SlotProcess
+from plesio.pool.worker.slot_process import SlotProcess, end_all
 from plesio.processes import logs
 from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
@@ -43,7 +43,6 @@ HEARTBEAT_S = 0.5
 CHECK_S = 0.1  # time between two checks of the slots' timeouts and memory
 SPARE_S = 10.0  # a spare slot ends when it was not needed for this long
 MAX_NESTING = 50  # how many levels deep tasks may wait for each other; each level needs a spare slot
-UNWIND_S = 5.0  # after its pool has ended, how long a node lets interrupted slots flush their files
 DRAIN_S = 30.0  # how long a node waits for running tasks before it ends
 SECOND_SIGNAL_S = 0.5  # a second SIGINT or SIGTERM is ignored if it comes this soon after the first
 FLAP_S, FLAPS = 2.0, 5  # the node warns the user after FLAPS connections in a row that each lasted less than FLAP_S
@@ -101,7 +100,6 @@ class WorkerNode:
         self.unsent: list[s.SlotExited] = []
         self.leaving = False
         self.hurry = False  # whether the node ends without waiting for running tasks, for example after a second signal
-        self.pool_ended = False  # whether this is the node of an embedded pool that has ended
         self.is_deleted: Callable[[], bool] = lambda: False  # whether the pool's folder is gone, so that no task is wanted
         self.quiet_until_s = 0.0  # before this time, the node does not report that the pool is unreachable
         self._leaving_s = 0.0
@@ -303,6 +301,7 @@ class WorkerNode:
             known.folder,
         )  # fmt: skip
         slot.stack.enable()
+        signal.signal(open_files.END_SIGNAL, open_files.close_and_exit)
         context.enter(settings, self.tls, slot.status)
         try:
             WorkerSlot(settings, slot.status, self.tls, ConcurrentTasks).serve()
@@ -358,31 +357,14 @@ class WorkerNode:
                         slot.signal(signal.SIGTERM)
             for slot in self.slots:
                 if slot.waiting and self.channel is None:  # the pool has ended, so the task would wait in vain
-                    slot.kill(failures.LOST, "its worker ended")
+                    slot.end()
             self._reap()
             self._send_heartbeat()
             time.sleep(0.02)
             self.hurry |= self.is_deleted()
-        if self.pool_ended:
-            self._interrupt_tasks()
-        for slot in self.slots:
-            if slot.alive:
-                slot.kill(failures.LOST, "its worker ended")
-                with contextlib.suppress(ChildProcessError):
-                    os.waitpid(slot.process.pid, 0)
+        end_all([slot for slot in self.slots if slot.alive])
         if self.channel is not None:
             self.channel.close()
-
-    def _interrupt_tasks(self) -> None:
-        """Stop the running tasks, and wait a moment. A killed slot would lose what earlier tasks have written to files."""
-        until_s = time.monotonic() + UNWIND_S
-        while (alive := [slot for slot in self.slots if slot.alive]) and time.monotonic() < until_s:
-            for slot in alive:
-                slot.signal(signal.SIGTERM)
-                if id := slot.running:
-                    slot.stop_task(id, UNWIND_S)
-            time.sleep(0.05)
-            self._reap()
 
 
 def main() -> None:

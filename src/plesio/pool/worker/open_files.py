@@ -6,12 +6,15 @@ import contextlib
 import gc
 import io
 import os
+import signal
 import stat
 import sys
 import weakref
 from typing import Any
 
 from plesio.processes import logs
+
+END_SIGNAL = getattr(signal, "SIGRTMIN", 34) + 4  # makes a slot call `close_and_exit`; macOS lacks that name
 
 _owners: dict[int, object] = {}  # by id: tasks' streams for descriptor 1 or 2; freeing one would close that descriptor
 _shared: weakref.WeakSet[object] = weakref.WeakSet()  # the files of `plesio worker --import`, which all slots inherit
@@ -39,10 +42,19 @@ def before_forks() -> None:
 
 def close_all() -> None:
     """At a slot's end, flush all files. Close the slot's own ones, because that completes a compressed file."""
+    signal.signal(END_SIGNAL, signal.SIG_IGN)
     for file in _flush_all():
         with contextlib.suppress(Exception):
             if file not in _shared and file.fileno() > 2:
                 file.close()
+
+
+def close_and_exit(*_: object) -> None:
+    """End the slot in the middle of its tasks. They get no exception, because a `finally` could delete a rerun's input."""
+    try:
+        close_all()
+    finally:
+        os._exit(1)
 
 
 def _flush_all() -> list[Any]:

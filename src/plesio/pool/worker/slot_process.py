@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from plesio.pool.core import failures
-from plesio.pool.worker import culprits
+from plesio.pool.worker import culprits, open_files
 from plesio.pool.worker.status import SlotStatus
 from plesio.processes.forked import ForkedProcess, resident_bytes
 from plesio.processes.frozen import STOPPED, FreezeWatch
@@ -22,6 +22,7 @@ from plesio.processes.restarts import RestartPolicy, describe_exit
 OVERTIME_S = 2.0  # a task has at least this many seconds to stop when asked to; then the node kills the slot's process
 BLOCKED_S = 5.0  # like OVERTIME_S, for a concurrent task that blocks the event loop; a kill also hits the slot's other tasks
 LEFTOVER_S = 60.0  # likewise, for what an ended task has left behind
+CLOSE_S = 5.0  # when the node ends, a busy slot has this many seconds to close its files
 BLOCKS = "all async and thread tasks of its slot were blocked, so the slot's process was replaced"
 STOPPED_S = 60  # the node kills a slot's process that a signal has stopped for this many seconds
 
@@ -163,6 +164,25 @@ class SlotProcess:
             self._killed, self._killed_s = (kind, reason), time.monotonic()
             self.signal(signal.SIGKILL)
 
+    def end(self) -> None:
+        """Like `kill`, but the process first closes its files. They may buffer what finished tasks have written."""
+        if not self._killed[0]:
+            self._killed, self._killed_s = (failures.LOST, "its worker ended"), time.monotonic()
+            self.signal(open_files.END_SIGNAL)
+
     def signal(self, number: int) -> None:
         """Send signal `number` to the process."""
         os.kill(self.process.pid, number)
+
+
+def end_all(slots: list[SlotProcess]) -> None:
+    """End these slots' processes, and wait for them. Kill those that have not closed their files after CLOSE_S."""
+    until_s = time.monotonic() + CLOSE_S
+    for slot in slots:
+        slot.end()
+    for slot in slots:
+        with contextlib.suppress(ChildProcessError):
+            while os.waitpid(slot.process.pid, os.WNOHANG)[0] == 0:
+                if time.monotonic() > until_s:
+                    slot.signal(signal.SIGKILL)
+                time.sleep(0.02)
