@@ -515,6 +515,19 @@ def test_the_guides_schedule_stops_with_its_lock(crew: PoolProcesses, client: Cl
         assert "the schedule of math:sqrt has stopped, because it has lost" in said
 
 
+def test_a_schedule_runs_although_the_holders_of_its_lock_change_often(client: Client) -> None:
+    def hold_briefly() -> bool:
+        with client.lock("recycled"):
+            due_s = time.monotonic() + 3.0
+            schedule = client.schedule(abs, 1, every_s=3.0)
+            time.sleep(0.5)
+            schedule.stop()
+            schedule.wait()
+        return schedule.latest is not None and time.monotonic() < due_s
+
+    wait_for(hold_briefly, "a holder starts the task before a whole period has passed", WAIT_S)
+
+
 def test_a_schedule_goes_on_after_its_lock_is_released(client: Client) -> None:
     with client.lock("setup"):
         schedule = client.schedule(abs, 1, every_s=0.05)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 
 from plesio.core.refusals import printable_lines
 from plesio.pool.core.retention import DISPLACED
 from plesio.pool.core.transaction import VolatilePool
 
-AGAIN_S = 600.0  # the least time between two warnings of functions that cannot be imported
+AGAIN_S = 600.0  # the least time between two warnings that the same function cannot be imported
+MAX_WARNINGS = 20  # for different functions within AGAIN_S
 UNIMPORTABLE = (
     "a task of {} has failed, because no worker can import it; perhaps its name is wrong, or its code was edited. "
     "`plesio tasks dead` shows the reason, and `plesio tasks retry` runs the task with the present code"
@@ -21,7 +21,7 @@ class LetterWarnings:
 
     def __init__(self) -> None:
         self._told_of_displaced = False
-        self._unimportable_s = -math.inf
+        self._warned_s: dict[str, float] = {}  # by function
 
     def take(self, volatile: VolatilePool) -> Iterator[str]:
         """Yield the warnings that are due, and clear `volatile.unimportable`."""
@@ -29,7 +29,9 @@ class LetterWarnings:
             self._told_of_displaced = True
             yield DISPLACED
         fn, volatile.unimportable = volatile.unimportable, ""
-        # a map or a run reports the failures of plesio's own tasks
-        if fn and not fn.startswith("plesio.") and volatile.ticked_s - self._unimportable_s >= AGAIN_S:
-            self._unimportable_s = volatile.ticked_s
+        if not fn or fn.startswith("plesio."):  # a map or a run reports the failures of plesio's own tasks
+            return
+        self._warned_s = {name: at_s for name, at_s in self._warned_s.items() if volatile.ticked_s - at_s < AGAIN_S}
+        if fn not in self._warned_s and len(self._warned_s) < MAX_WARNINGS:
+            self._warned_s[fn] = volatile.ticked_s
             yield UNIMPORTABLE.format(printable_lines(fn[:200]).replace("\n", " "))

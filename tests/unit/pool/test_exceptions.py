@@ -18,7 +18,9 @@ from plesio.errors import QueueFull, TaskFailed
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
+from plesio.pool.core.transaction import VolatilePool
 from plesio.pool.exceptions import SentException, class_names, pack, reported, unpack
+from plesio.pool.letter_warnings import AGAIN_S, LetterWarnings
 from tests.pool_by_hand import ANN, Bench
 
 ERRORS = [
@@ -128,3 +130,10 @@ def test_a_program_can_raise_a_new_error_of_the_same_type(kind: type[Exception])
     error = unpack("raised", "trace", pack(kind("bad")))
     new = pickle.loads(pickle.dumps(type(error)(f"row 7: {error}")))  # noqa: S301
     assert (type(new), str(new)) == (kind, "row 7: bad")
+
+
+def test_the_warning_of_one_function_does_not_hide_that_of_another() -> None:
+    warnings, volatile, counts = LetterWarnings(), VolatilePool(), []
+    for volatile.ticked_s, volatile.unimportable in (0.0, "a:typo"), (1.0, "a:edited"), (2.0, "a:typo"), (AGAIN_S, "a:typo"):
+        counts.append(len(list(warnings.take(volatile))))
+    assert counts == [1, 1, 0, 1]

@@ -258,7 +258,7 @@ class Client(AsyncExecutor):
     ) -> PeriodicTask:  # fmt: skip
         """Submit a call again and again, until the schedule is stopped or this client is closed.
 
-        `every_s`: seconds between two starts, and before the first one. `cron`: local times, such as '30 6 * * MON'.
+        `every_s`: seconds between starts, and at most until the first. `cron`: local times, such as '30 6 * * MON'.
         `options`: see `submit`. A start is skipped if the previous task has not ended. Failures are printed to stderr.
         Raises UserError if the call cannot work. A worker checks a name whose module this program has not imported.
         """

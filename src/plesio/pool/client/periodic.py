@@ -34,6 +34,8 @@ OPTIONS = (*RECIPE_OPTIONS, "key", "delay_s", "block", "on_durable", "kwargs")  
 def timetable(every_s: float | None, cron: str | None) -> tuple[Callable[[], float], Callable[[float], float]]:
     """Return a clock, and a function that maps a time on this clock to the next start time. Raises UserError."""
     if cron is None and every_s is not None and 0 < (period_s := seconds_of(every_s, "every_s")) < math.inf:
+        if held_here():  # the lock's next holder must keep the rhythm; otherwise frequent restarts would prevent all starts
+            return time.time, lambda now_s: now_s + period_s - now_s % period_s
         first_s = time.monotonic()
         return time.monotonic, lambda now_s: now_s + period_s - (now_s - first_s) % period_s
     if not isinstance(cron, str) or every_s is not None:
