@@ -37,6 +37,7 @@ from plesio.training.followers.access import announce
 from plesio.training.launch import run_lock
 from plesio.training.reports import follower_values
 from plesio.training.synchronizer.outer_state import snapshot_name
+from plesio.training.tensors import buffers
 from plesio.wire import blocking, tls
 from plesio.wire.resumable import MessagePart
 from tests.followed_by_hand import TOKEN, HandRun
@@ -400,6 +401,22 @@ def test_followers_that_read_nothing_delay_no_version_and_hold_few_images(start:
     assert 1 <= len(held) <= service.IMAGES and len(run.server.followers.histories["newest"].changes) <= 4
     for channel in stuck:
         channel.close()
+
+
+@pytest.mark.parametrize(("change", "copies"), [(0.0, 1), (1.0, service.IMAGES)])
+def test_followers_that_read_nothing_hold_few_copies_of_frozen_parameters(start: Start, change: float, copies: int) -> None:
+    run = start(nn.Sequential(zeros(3000, 1).requires_grad_(False), zeros(2, 1)))
+    followers, outer = run.server.followers, run.server.outer
+    with contextlib.ExitStack() as stack:
+        for count in range(1, 2 * service.IMAGES):
+            stuck = stack.enter_context(
+                contextlib.closing(blocking.connect("127.0.0.1", run.port, TOKEN, "follower", kind="bulk"))
+            )
+            stuck.send(messages.encode(messages.FollowRun({"newest": None})))
+            assert stuck.ready(60), count
+            outer.buffers.update({name: tensor + change for name, tensor in buffers.frozen(outer.buffers).items()})
+            run.step()
+        assert len({id(link.pinned) for link in list(followers.links.values())}) == copies
 
 
 def test_frozen_parameters_travel_once(start: Start) -> None:

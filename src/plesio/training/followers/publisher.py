@@ -62,7 +62,8 @@ class ImageMaker:
     def pack_frozen(self, frozen: dict[str, Tensor]) -> None:
         if self.lacks(frozen):
             self._frozen = frozen
-            self._file = self._packed()
+            if (file := self._packed())[1] != self._file[1]:  # images with equal parameters share one copy
+                self._file = file
 
     def make(self, label: WeightsLabel, layout: Layout, flat: Tensor, others: Mapping[str, Tensor]) -> CapturedImage:
         """`others`: the buffers, the frozen parameters and the files."""

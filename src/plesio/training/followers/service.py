@@ -38,19 +38,20 @@ class FollowerLink:
         self.frozen = request.frozen
         self.partial = request.partial
         self.sending = b""  # the image or the change that is being sent
+        self.pinned = b""  # the frozen parameters of that image, which stay in memory, too; empty for a change
         self.owes_receipt = False  # whether the follower may send WeightsTaken now
         self.wake, self.taken = asyncio.Event(), asyncio.Event()
 
     async def send(self, message: m.NewWeights, payload: bytes, whole: CapturedImage | None = None) -> None:
         """Send weights. `whole`: with an image, its frozen parameters, which are sent if the follower lacks them."""
-        self.sending = payload
+        self.sending, self.pinned = payload, b"" if whole is None else whole.frozen
         self.taken.clear()
         self.owes_receipt = not message.more
         if whole is not None and whole.frozen_digest != self.frozen:
             await self._send(OutgoingMessage(whole.frozen_digest, m.encode(m.FrozenWeights()), whole.frozen))
             self.frozen = whole.frozen_digest
         await self._send(OutgoingMessage(transfer_id(message), m.encode(message), payload))
-        self.have[message.stream], self.sending = message.label, b""
+        self.have[message.stream], self.sending, self.pinned = message.label, b"", b""
         if message.more:
             self.taken.set()
 
@@ -192,7 +193,7 @@ class FollowerService:
         before = history.captured.label if history.captured is not None else None
         async with self._capturing:
             old = history.captured
-            if old is not None and (old.label != before or self._is_full(len(old.image))):
+            if old is not None and (old.label != before or self._is_full(old)):
                 return
             if old is not None and (source := publisher.goal(stream, have)) and source.label == old.label:
                 return
@@ -216,6 +217,9 @@ class FollowerService:
         history.captured = new
         self.wake()
 
-    def _is_full(self, image_bytes: int) -> bool:
-        sent = {id(link.sending) for link in self.links.values() if len(link.sending) == image_bytes}
-        return len(sent) >= IMAGES and len(sent) * image_bytes >= IMAGES_BYTES
+    def _is_full(self, last: CapturedImage) -> bool:
+        """Return whether followers hold too many images. Former frozen parameters count towards their size."""
+        links = [link for link in self.links.values() if link.pinned]
+        sent = {id(link.sending): len(link.sending) for link in links}
+        former = {id(link.pinned): len(link.pinned) for link in links if link.pinned is not last.frozen}
+        return len(sent) >= IMAGES and sum(sent.values()) + sum(former.values()) >= IMAGES_BYTES
