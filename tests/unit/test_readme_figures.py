@@ -35,7 +35,7 @@ def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     speed = percent_range([run["killed"]["tokens_of_twin"] for run in runs])
     loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
     assert len(runs) == 23
-    assert f"In 23 runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
+    assert f"In our first 23 runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
     assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
     assert f"In {sum(run['ddp']['loss_of_twin'] < 1 for run in runs)} of them, its loss was even lower than" in README
@@ -87,7 +87,7 @@ def test_the_longer_run_has_the_medians_of_all_files_without_powersgds_handicap(
     files = [path.stem for path in RESULTS.glob("links_text*/longer*.json") if path.stem.partition("_")[2] not in older]
     peer, own = ([x for file in files for x in seconds(name, 20, file, 2.2)] for name in ("ddp:powersgd8-fp16", "default"))
     assert len(peer) == len(own) == 11 and max(peer) < min(own)
-    assert f"a median of {median(peer):.0f} s, and plesio {median(own):.0f} s. These are the eleven runs" in README
+    assert f"a median of {median(peer):.0f} s, and plesio {median(own):.0f} s. These are the first eleven runs" in README
 
 
 def test_the_cost_at_equal_tokens_is_the_mean_of_the_newer_runs() -> None:
