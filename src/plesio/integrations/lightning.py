@@ -352,7 +352,7 @@ class PlesioStrategy(SingleDeviceStrategy):
         self._follow_role()
         loss = self.lightning_module.trainer.callback_metrics.get("val_loss")
         if loss is not None and self.run.script is not None and self.run.first and not self._loaded:
-            self.run.script.engine.participant.report_loss(float(loss), 0.0)
+            self.run.script.engine.participant.report_loss(float(loss))
 
     def _begin_epoch(self, trainer: Any) -> None:
         """StochasticWeightAveraging adds an epoch in which batch norm measures the average model. That is no training."""

@@ -268,8 +268,7 @@ class RunFlow(DefaultFlowCallback):
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **kwargs: Any) -> None:
         if self.run.script is not None and self.run.first and not self.loaded and "eval_loss" in (metrics or {}):
-            participant = self.run.script.engine.participant
-            participant.report_loss(metrics["eval_loss"], metrics.get("eval_runtime", 0.0))
+            self.run.script.engine.participant.report_loss(metrics["eval_loss"])
 
     def _follow_stop(self, control: Any, after_epoch: bool) -> None:
         """End the script if only the first learner has seen a reason to stop. Otherwise it would replace that one's files.

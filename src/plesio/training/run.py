@@ -9,7 +9,6 @@ import os
 import re
 import signal
 import socket
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -259,10 +258,10 @@ class Run(StateKeeper):
         from plesio.training.prepared.evaluation import evaluate, next_name
 
         name = "" if self._engine is None else next_name(self._engine, self.script, self._evaluations)
-        began_s, alone = time.monotonic(), self.script and self.script.loaded_weights.in_model  # of this learner only
+        alone = self.script and self.script.loaded_weights.in_model  # of this learner only
         found = evaluate(None if alone else self._engine, loader, measure, name, self.script.learners if self.script else 1)
         if self._engine is not None and self.first and isinstance(found, dict) and "loss" in found:
-            self._engine.participant.report_loss(found["loss"], time.monotonic() - began_s)
+            self._engine.participant.report_loss(found["loss"])
         return found
 
     def learner(

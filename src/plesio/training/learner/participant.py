@@ -367,11 +367,11 @@ class Participant:
     def _print(self, text: str) -> None:
         print(f"plesio: {self.settings.name} {text}", file=sys.stderr, flush=True)
 
-    def report_loss(self, loss: float, spent_s: float) -> None:
-        """Report a held-out loss that the script has measured itself. Do nothing if the model differs from the base."""
-        if self.push_log.base is not None and self.replica.shows_base:
+    def report_loss(self, loss: float) -> None:
+        """Report a held-out loss that the script has measured itself. The model may be some local steps past the base."""
+        if self.push_log.base is not None:
             name, generation = self.settings.name, self.push_log.generation
-            self.connection.send(s.LossMeasured(name, generation, self.push_log.base, loss, spent_s, comparable=False))
+            self.connection.send(s.LossMeasured(name, generation, self.push_log.base, loss, 0.0, comparable=False))
 
     def _metrics(self) -> m.Metrics:
         """Return the current metrics. Called on the connection's thread."""

@@ -280,11 +280,6 @@ class Replica:
             self._write(self.anchor if self.residual is None else self.anchor - self.residual)
         self.optimizers.recorded = None
 
-    @property
-    def shows_base(self) -> bool:
-        """Whether the model equals the base now."""
-        return self.kind != "local" or self._unsent is not None
-
     def show_base(self) -> None:
         """Set the model to the base, so that all learners have equal models. Keep the unsent changes for `hide_base`."""
         if self.kind == "local" and self._unsent is None:

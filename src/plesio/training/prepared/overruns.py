@@ -47,6 +47,10 @@ TABLE = (
     "This learner got more batches in this epoch than len(loader), because it was faster than another one. If the script "
     "reads a table at `epoch * len(loader) + i`, read it at `min(run.step, len(table) - 1)` instead"
 )
+COMPLEX_RATE = (
+    "The learning rate is a complex number, so its formula has run past its end. A fast learner takes more than its share "
+    "of the steps. Compute the rate from `min(run.step, total)` instead of your own counter"
+)
 IN_REPLAY = (
     "This learner was replaying a finished epoch, and such an epoch has only about one batch, whose step is ignored. If the "
     "line needs a whole epoch or the optimizer's state, put it under `if not run.replaying:`"
@@ -184,5 +188,7 @@ def explain_error(script: PreparedScript, *, overran: bool, replays: bool) -> No
             error = json.loads(path.read_text())
             of_replay = IN_REPLAY if replays and error["type"] in TOO_FEW else ""
             of_role = TOOK_OVER if error["type"] in UNDEFINED and script.engine.participant.first.took_over else ""
-            if hint := TABLE if overran and error["type"] == "IndexError" else of_replay or of_role:
+            rates = (group.get("lr") for optimizer in script.optimizers for group in optimizer.param_groups)
+            of_rate = COMPLEX_RATE if any(isinstance(rate, complex) for rate in rates) else ""
+            if hint := TABLE if overran and error["type"] == "IndexError" else of_rate or of_replay or of_role:
                 path.write_text(json.dumps({**error, "hint": hint}) + "\n")
