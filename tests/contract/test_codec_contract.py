@@ -16,8 +16,9 @@ import torch
 from torch import Tensor
 
 from plesio import registry
-from plesio.codecs import Codec, Packet, Stage, decode, kernels, parse
+from plesio.codecs import Codec, Packet, Stage, decode, kernels, parse, save_state
 from plesio.codecs.scales import SMALLEST_SCALE
+from plesio.errors import CodecError
 from plesio.testing.contracts import CHECKS, DTYPES, codec_contract, first_packet, tensors
 
 NAMES = sorted(registry.CODECS)
@@ -203,3 +204,8 @@ def test_int8_carries_the_largest_value_of_a_dtype(dtype: torch.dtype) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_a_packet_has_the_registered_name(name: str) -> None:
     assert first_packet(parse(name), torch.ones(2)).stages[0][0] == name
+
+
+def test_a_state_that_cannot_be_saved_is_refused() -> None:
+    with pytest.raises(CodecError, match=r"state\.1 is a dict; use tensors"):
+        save_state(parse("int8"), (0, {"count": 1}))

@@ -273,7 +273,7 @@ def _find_leader(own: RunSpec, store: str, options: RunOptions) -> tuple[RunSpec
     if files.read(SPEC_FILE) is None:
         raise UserError(f"this machine sees no run in {files.url}; start the leader first, with a --dir that both share")
     if files.read(IN_STORE) is None:
-        raise UserError(f"{files.url} was started without --store or without --dir; a run with a standby needs both")
+        raise UserError(f"the run in {files.url} cannot have a standby; start the leader with both --store and --dir")
     spec = read_spec(Path(), options.url)
     leader = asyncio.run(checks.check_standby(store, spec, files, token, say))
     if is_loopback(read_address(options.listen, "--listen")[0]) and not is_loopback(leader.host):

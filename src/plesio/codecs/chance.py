@@ -61,7 +61,7 @@ class Levels:
         return covering_scales(row_tops(rows), self.reach, 7 if self.codec.wide else 16)
 
     def packed(self, rows: Tensor, scales: Tensor, noise: Noise, first: int) -> Tensor:
-        """Round at random. Returns packed codes: (n * block * bits / 8,) uint8. first: see Noise.starts."""
+        """Return randomly rounded, packed codes: (n * block * bits / 8,) uint8. first: index of rows[0, 0] in the tensor."""
         safe, bits = torch.where(scales > 0, scales, 1.0), self.codec.bits
         loops = kernels.compiled_loops_for("chance", rows)
         if loops is not None:

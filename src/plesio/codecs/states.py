@@ -66,6 +66,8 @@ def _leaves(state: Any, name: str) -> dict[str, Tensor | int | float]:
     """Return all tensors and numbers of a state, with names such as `state.inner.0.levels`."""
     if isinstance(state, Tensor | int | float):
         return {name: state}
+    if not (state is None or isinstance(state, tuple) or dataclasses.is_dataclass(state)):
+        raise CodecError(f"a codec's {name} is a {type(state).__name__}; use tensors, numbers, tuples and dataclasses")
     return {key: leaf for part, each in _parts(state) for key, leaf in _leaves(each, f"{name}.{part}").items()}
 
 

@@ -74,8 +74,9 @@ def check_write(codec: Codec) -> None:
     state, size_bytes = codec.init(flat), codec.payload_bytes(len(flat), flat.dtype)
     payloads = [torch.full((size_bytes,), byte, dtype=torch.uint8) for byte in (0, 255)]
     for payload in payloads:
-        after = codec.write(flat, payload, state)
+        after = codec.write(flat, payload, codec.init(flat))
         assert state is not None or after is None, f"{codec!r}: `write` must return None, because `init` gives no state"
+        assert state is None or after is not None, f"{codec!r}: `write` must return the next state"
     assert torch.equal(*payloads), f"{codec!r}: `write` must set every byte of `payload` in place, as with `payload.copy_`"
 
 

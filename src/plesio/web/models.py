@@ -247,7 +247,7 @@ class Workers(BaseModel):
 
 
 class Counts(BaseModel):
-    """The number of tasks and messages in each state. It includes ended ones that the pool has deleted."""
+    """The number of tasks and messages in each state. Those that have ended still count after the pool deletes them."""
 
     waiting: int
     running: int

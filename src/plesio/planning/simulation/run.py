@@ -130,7 +130,7 @@ class ClusterSimulation:
             self._take_down(name, wave.for_s, False, lambda: None)
 
     def _take_down(self, name: str, seconds: float, stalls: bool, then: Callable[[], None]) -> None:
-        """A machine that fails says nothing, so the coordinator learns of it only from the missing heartbeats."""
+        """Stall or kill a learner for `seconds`, then call `then`. The coordinator notices only missing heartbeats."""
         learner = self.learners[name]
         if stalls:
             learner.stall(seconds)

@@ -91,7 +91,7 @@ class ClientSubmissions:
         return msgspec.structs.replace(group, args=group.args[:count])
 
     def confirm(self, first: int, count: int) -> Group | None:
-        """Remove and return `count` answered tasks, from number `first` on. Returns None if no sent group begins there."""
+        """Remove and return the first `count` tasks of the sent group that begins at `first`. None: no such group."""
         if (group := self.answered(first, count)) is None:
             return None
         if rest := self._sent.pop(first).args[count:]:

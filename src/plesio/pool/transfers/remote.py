@@ -84,7 +84,7 @@ class RemoteShares:
                 found += [self._bytes(name, part) for part in alike] if as_bytes else self._views(name, alike)
         except (MemoryError, OverflowError, OSError) as error:
             size = sum(part.length for part in parts) >> 20
-            raise UserError(f"a value of {size} MiB does not fit into this machine's memory; divide it") from error
+            raise UserError(f"a value of {size} MiB does not fit into this machine's memory; use smaller values") from error
         return found
 
     def close(self) -> None:

@@ -47,7 +47,7 @@ def has_final_report(run_dir: Path, tokens: int, say: Say) -> bool:
 
 
 def has(files: Collection[str], snapshot: str, digest: str) -> bool:
-    """Return whether a snapshot is among these file names. At a URL, its name also contains its digest."""
+    """Return whether `files` contains the snapshot, under its local name or its uploaded name (with the digest)."""
     return snapshot in files or any(name.startswith(f"{Path(snapshot).stem}.{digest}") for name in files)
 
 
