@@ -193,7 +193,7 @@ def end_former_slots(folder: Path) -> None:
         if _wait_while(lambda: running_pool(folder, FORMER) == former, timeout_s):
             return
         with contextlib.suppress(OSError):
-            os.kill(former.pid, signal.SIGTERM)  # a host that is already ending then ends its slots at once
+            os.kill(former.pid, signal.SIGTERM)  # a host that is already ending then interrupts its tasks
 
 
 def _wait_while(condition: Callable[[], bool], timeout_s: float) -> bool:

@@ -205,6 +205,7 @@ class PoolHost:
             withdraw(Path(self.settings.folder))
             self._close_listeners()  # otherwise new clients could connect, and would wait for an answer in vain
             self.failed, self.node.hurry = self.coordinator if code > 0 else self.failed, code > 0
+            self.node.pool_ended = self.settings.embedded  # a standby would record an interrupted task as cancelled
             return True
         reason = f": {_last_log_line(self.coordinator)}" if code > 0 else ""
         self.say(f"the coordinator ended ({describe_exit(code)}) and restarts{reason}")

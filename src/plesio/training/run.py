@@ -251,7 +251,7 @@ class Run(StateKeeper):
 
         `measure(batch)` returns the batch's mean: a number, or a dict of numbers. The result is the mean over all samples.
         If samples have several rows and `collate_fn` concatenates them (`torch.cat`), the mean is over all rows instead.
-        If the dict has the key `loss`, the run's table and report show this value as the held-out loss.
+        If the dict has the key `loss`, the run shows this value as the held-out loss, unless it has an `evaluate` function.
         Learners share the work if they call this method from the same line, at the same point of the training. Otherwise
         each measures all data. Call it after a training loop if you can, because all learners have the same model then.
         """

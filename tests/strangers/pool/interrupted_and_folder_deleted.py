@@ -1,8 +1,8 @@
 # run: for x in "plain rm" "locked again" "coroutine rm" "waiter again"; do python FILE $x first; python FILE $x; done
-# prints: plain: the old task has ended; rows: 3; its input still exists
-# prints: locked: the old task has ended; rows: 3; its input still exists
-# prints: coroutine: the old task has ended; rows: 3; its input still exists
-# prints: waiter: the old task has ended; rows: 3; its input still exists
+# prints: plain: the old task has ended; rows: 3; its `finally` has run
+# prints: locked: the old task has ended; rows: 3; its `finally` has run
+# prints: coroutine: the old task has ended; rows: 3; its `finally` has not run
+# prints: waiter: the old task has ended; rows: 3; its `finally` has run
 """A user presses Ctrl-C while a long task runs. The next program deletes the pool's folder, or starts the pool again."""
 
 import asyncio
@@ -27,18 +27,18 @@ def add_row(name):
 
 
 @contextlib.contextmanager
-def upload(name):
-    if not Path(f"{name}.input").exists():  # a rerun does not touch the first execution's file
-        Path(f"{name}.input").write_text(str(os.getpid()))
+def watched(name):
     try:
+        if not pid_of(name):  # only the first execution counts
+            Path(f"{name}.pid").write_text(str(os.getpid()))
         yield
     finally:
-        if Path(f"{name}.input").read_text() == str(os.getpid()):
-            Path(f"{name}.input").rename(f"{name}.deleted")
+        if pid_of(name) == str(os.getpid()):
+            Path(f"{name}.cleaned").touch()
 
 
 def plain(name):
-    with upload(name):
+    with watched(name):
         time.sleep(600)
 
 
@@ -48,12 +48,12 @@ def locked(name):
 
 
 async def coroutine(name):
-    with upload(name):
+    with watched(name):
         await asyncio.sleep(600)
 
 
 def waiter(name):
-    with upload(name):
+    with watched(name):
         plesio.connect().queue("empty").get()
 
 
@@ -65,7 +65,7 @@ def wait_for(condition):
 
 
 def pid_of(name):
-    return "".join(path.read_text() for path in (Path(f"{name}.input"), Path(f"{name}.deleted")) if path.exists())
+    return Path(f"{name}.pid").read_text() if Path(f"{name}.pid").exists() else ""
 
 
 if __name__ == "__main__":
@@ -85,7 +85,6 @@ if __name__ == "__main__":
         with plesio.connect(workers=1, folder=name) as client:
             client.queue("default").remove()
     if wait_for(lambda: not process.exists()):
-        count, state = len(Path(f"{name}.rows").read_text().split()), "is gone"
-        if Path(f"{name}.input").exists():
-            state = "still exists"
-        print(f"{name}: the old task has ended; rows: {count}; its input {state}")
+        count = len(Path(f"{name}.rows").read_text().split())
+        state = "run" if Path(f"{name}.cleaned").exists() else "not run"
+        print(f"{name}: the old task has ended; rows: {count}; its `finally` has {state}")

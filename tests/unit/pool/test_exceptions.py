@@ -21,6 +21,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.transaction import VolatilePool
 from plesio.pool.exceptions import SentException, class_names, pack, reported, unpack
 from plesio.pool.letter_warnings import AGAIN_S, LetterWarnings
+from plesio.pool.worker.functions import describe_error
 from tests.pool_by_hand import ANN, Bench
 
 ERRORS = [
@@ -137,3 +138,8 @@ def test_the_warning_of_one_function_does_not_hide_that_of_another() -> None:
     for volatile.ticked_s, volatile.unimportable in (0.0, "a:typo"), (1.0, "a:edited"), (2.0, "a:typo"), (AGAIN_S, "a:typo"):
         counts.append(len(list(warnings.take(volatile))))
     assert counts == [1, 1, 0, 1]
+
+
+def test_an_error_whose_unknown_attributes_raise_key_error_is_described() -> None:
+    error = type("Refused", (Exception,), {"__getattr__": lambda _, name: {}[name]})("no credit")
+    assert "Refused" in describe_error(error) and "no credit" in describe_error(error)

@@ -8,6 +8,7 @@ import importlib
 import inspect
 import os
 import re
+import reprlib
 import signal
 import threading
 import time
@@ -288,7 +289,10 @@ def describe_error(error: BaseException) -> str:
     trace, own_folder = error.__traceback__, str(Path(__file__).parent)
     while trace is not None and trace.tb_frame.f_code.co_filename.startswith(own_folder):
         trace = trace.tb_next
-    lines, first = traceback.format_exception(type(error), error, trace), error
+    try:
+        lines, first = traceback.format_exception(type(error), error, trace), error
+    except Exception:  # an error's own `__getattr__` can raise anything when it is asked for `__notes__`
+        return "".join([*traceback.format_tb(trace), f"{type(error).__name__}: {reprlib.repr(error.args)}"])
     while isinstance(first, BaseExceptionGroup):
         first = first.exceptions[0]
     if first is not error:  # summaries show only the last line, which would be a row of dashes

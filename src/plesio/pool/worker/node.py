@@ -100,6 +100,7 @@ class WorkerNode:
         self.unsent: list[s.SlotExited] = []
         self.leaving = False
         self.hurry = False  # whether the node ends without waiting for running tasks, for example after a second signal
+        self.pool_ended = False  # whether this is the node of an embedded pool that has ended
         self.is_deleted: Callable[[], bool] = lambda: False  # whether the pool's folder is gone, so that no task is wanted
         self.quiet_until_s = 0.0  # before this time, the node does not report that the pool is unreachable
         self._leaving_s = 0.0
@@ -301,7 +302,7 @@ class WorkerNode:
             known.folder,
         )  # fmt: skip
         slot.stack.enable()
-        signal.signal(open_files.END_SIGNAL, open_files.close_and_exit)
+        signal.signal(open_files.END_SIGNAL, open_files.flush_and_exit)
         context.enter(settings, self.tls, slot.status)
         try:
             WorkerSlot(settings, slot.status, self.tls, ConcurrentTasks).serve()
@@ -357,12 +358,12 @@ class WorkerNode:
                         slot.signal(signal.SIGTERM)
             for slot in self.slots:
                 if slot.waiting and self.channel is None:  # the pool has ended, so the task would wait in vain
-                    slot.end()
+                    slot.end(unwind=self.pool_ended)
             self._reap()
             self._send_heartbeat()
             time.sleep(0.02)
             self.hurry |= self.is_deleted()
-        end_all([slot for slot in self.slots if slot.alive])
+        end_all([slot for slot in self.slots if slot.alive], unwind=self.pool_ended)
         if self.channel is not None:
             self.channel.close()
 

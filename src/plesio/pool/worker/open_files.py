@@ -14,7 +14,7 @@ from typing import Any
 
 from plesio.processes import logs
 
-END_SIGNAL = getattr(signal, "SIGRTMIN", 34) + 4  # makes a slot call `close_and_exit`; macOS lacks that name
+END_SIGNAL = getattr(signal, "SIGRTMIN", 34) + 4  # makes a slot call `flush_and_exit`; macOS lacks that name
 
 _owners: dict[int, object] = {}  # by id: tasks' streams for descriptor 1 or 2; freeing one would close that descriptor
 _shared: weakref.WeakSet[object] = weakref.WeakSet()  # the files of `plesio worker --import`, which all slots inherit
@@ -49,10 +49,10 @@ def close_all() -> None:
                 file.close()
 
 
-def close_and_exit(*_: object) -> None:
-    """End the slot in the middle of its tasks. They get no exception, because a `finally` could delete a rerun's input."""
+def flush_and_exit(*_: object) -> None:
+    """End the slot in the middle of its tasks. Close no file, because a half-written compressed one would look complete."""
     try:
-        close_all()
+        _flush_all()
     finally:
         os._exit(1)
 

@@ -22,7 +22,8 @@ from plesio.processes.restarts import RestartPolicy, describe_exit
 OVERTIME_S = 2.0  # a task has at least this many seconds to stop when asked to; then the node kills the slot's process
 BLOCKED_S = 5.0  # like OVERTIME_S, for a concurrent task that blocks the event loop; a kill also hits the slot's other tasks
 LEFTOVER_S = 60.0  # likewise, for what an ended task has left behind
-CLOSE_S = 5.0  # when the node ends, a busy slot has this many seconds to close its files
+UNWIND_S = 5.0  # when its pool has ended, an interrupted task has this many seconds for its clean-up
+FLUSH_S = 5.0  # when the node ends, a busy slot has this many seconds to flush its files
 BLOCKS = "all async and thread tasks of its slot were blocked, so the slot's process was replaced"
 STOPPED_S = 60  # the node kills a slot's process that a signal has stopped for this many seconds
 
@@ -43,6 +44,7 @@ class SlotProcess:
         self.process = ForkedProcess(lambda: run(self), log, RestartPolicy(factor=1.0))
         self._killed = ("", "")  # (kind of failure, reason) if the node killed the process
         self._killed_s = 0.0
+        self._flush_s: float | None = None  # after `end`: when the process must flush its files and exit
         self.is_unkillable = False  # see UNKILLABLE_S; the slot gets no new process until this one has ended
         self._stopping = (0, 0.0)  # (id of the task that must stop, when to kill its process)
         self.stack = culprits.StackFile()
@@ -164,25 +166,41 @@ class SlotProcess:
             self._killed, self._killed_s = (kind, reason), time.monotonic()
             self.signal(signal.SIGKILL)
 
-    def end(self) -> None:
-        """Like `kill`, but the process first closes its files. They may buffer what finished tasks have written."""
-        if not self._killed[0]:
-            self._killed, self._killed_s = (failures.LOST, "its worker ended"), time.monotonic()
+    def end(self, *, unwind: bool) -> None:
+        """End the process in the middle of its tasks. Call this again and again until the process has ended.
+
+        `unwind`: first raise Stopped in a plain task. The process always flushes its files, because they may buffer what
+        finished tasks have written.
+        """
+        now_s = time.monotonic()
+        if self._flush_s is None:
+            self._flush_s = now_s + UNWIND_S * unwind
+            if unwind:
+                self.signal(signal.SIGTERM)
+        if now_s < self._flush_s:
+            if id := self.running:
+                self.stop_task(id, UNWIND_S)
+        elif not self._killed[0]:
+            self._killed, self._killed_s = (failures.LOST, "its worker ended"), now_s
             self.signal(open_files.END_SIGNAL)
+        elif now_s > self._killed_s + FLUSH_S:
+            self.signal(signal.SIGKILL)
 
     def signal(self, number: int) -> None:
         """Send signal `number` to the process."""
         os.kill(self.process.pid, number)
 
 
-def end_all(slots: list[SlotProcess]) -> None:
-    """End these slots' processes, and wait for them. Kill those that have not closed their files after CLOSE_S."""
-    until_s = time.monotonic() + CLOSE_S
-    for slot in slots:
-        slot.end()
-    for slot in slots:
-        with contextlib.suppress(ChildProcessError):
-            while os.waitpid(slot.process.pid, os.WNOHANG)[0] == 0:
-                if time.monotonic() > until_s:
-                    slot.signal(signal.SIGKILL)
-                time.sleep(0.02)
+def end_all(slots: list[SlotProcess], *, unwind: bool) -> None:
+    """End these slots' processes, and wait for them. See `SlotProcess.end`."""
+    while slots := [slot for slot in slots if not _has_ended(slot.process.pid)]:
+        for slot in slots:
+            slot.end(unwind=unwind)
+        time.sleep(0.02)
+
+
+def _has_ended(child: int) -> bool:
+    try:
+        return os.waitpid(child, os.WNOHANG)[0] != 0
+    except ChildProcessError:
+        return True

@@ -357,8 +357,8 @@ def _snapshot_written(tx: RunTransaction, stimulus: s.SnapshotWritten) -> None:
 
 def _loss_measured(tx: RunTransaction, stimulus: s.LossMeasured) -> None:
     if tx.live_member(stimulus.name, stimulus.generation) is not None:
-        if stimulus.comparable:  # a script's frequent evaluations must not postpone those that the run acts on
-            tx.volatile.evaluation_cost_s, tx.volatile.evaluated_s = stimulus.seconds, tx.now_s
+        tx.volatile.evaluation_cost_s = stimulus.seconds
+        tx.volatile.evaluated_s = tx.now_s
         tx.emit(f.Evaluated(stimulus.version, stimulus.loss, stimulus.name, stimulus.comparable))
 
 

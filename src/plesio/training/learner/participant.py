@@ -368,8 +368,8 @@ class Participant:
         print(f"plesio: {self.settings.name} {text}", file=sys.stderr, flush=True)
 
     def report_loss(self, loss: float) -> None:
-        """Report a held-out loss that the script has measured itself. The model may be some local steps past the base."""
-        if self.push_log.base is not None:
+        """Report a held-out loss that the script has measured itself, unless it would mix with those of `evaluate`."""
+        if self.push_log.base is not None and self.replica.evaluate is None:
             name, generation = self.settings.name, self.push_log.generation
             self.connection.send(s.LossMeasured(name, generation, self.push_log.base, loss, 0.0, comparable=False))
 
