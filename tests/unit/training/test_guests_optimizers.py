@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,8 @@ from plesio.training.core import commits
 from plesio.training.core import effects as e
 from plesio.training.core import stimuli as s
 from plesio.training.core.transaction import RunTransaction
+from plesio.training.groups.messages import CheckUpload, StoreStateChunk
+from plesio.training.groups.owner import MergedFragment
 from plesio.training.learner.user_optimizers import SETTINGS
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors.optimizers import MeanStep, read_step, to_tensor
@@ -128,3 +131,16 @@ def test_nan_in_the_weights_is_not_blamed_on_the_optimizers_groups() -> None:
     learner.replica.parameters[0].data.fill_(math.nan)
     plain(learner.model, learner.optimizers[0], X, Y, 0)
     assert learner.replica.take_gradient()[0].flat.isnan().any()
+
+
+@pytest.mark.parametrize(("rate", "is_refused"), [(1e3, False), (1e6, True)])
+def test_a_guests_push_does_not_raise_the_limit_for_its_upload_of_a_fragment(rate: float, is_refused: bool) -> None:
+    fragment, data = MergedFragment(), state_file({SETTINGS: to_tensor([[[{"lr": 0.1}]], [[{"lr": rate}]]])})
+    fragment.outer.load(state_file({}))
+    for name, pushed in (OWN, 0.001), (GUEST, 1e3):
+        step = msgspec.msgpack.encode(MeanStep((({"lr": pushed},),)))
+        assert not fragment.outer.excess_of_step(name, 1.0, b"", step, "replicated")
+    fragment.for_run(StoreStateChunk(first=True), data)
+    fragment.for_run(StoreStateChunk(first=False, name="file"), b"")
+    with pytest.raises(CodecError, match="far too large") if is_refused else contextlib.nullcontext():
+        fragment.for_run(CheckUpload("file", fragment.outer.layout.to_json(), GUEST), b"")

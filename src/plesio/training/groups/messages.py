@@ -151,10 +151,11 @@ class OfferState(WireMessage, frozen=True):
 
 
 class CheckUpload(WireMessage, frozen=True):
-    """To a fragment synchronizer: check that the state file with this name has this layout."""
+    """To a fragment synchronizer: check that the state file with this name has this layout. `learner`: its sender."""
 
     name: str
     layout: str
+    learner: str
 
 
 class BeginSnapshot(WireMessage, frozen=True):

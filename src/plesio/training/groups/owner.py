@@ -101,7 +101,7 @@ class MergedFragment:
                 self._keep_states(2)
             case m.CheckUpload():
                 self._upload = self._take(request.name, SpooledState)
-                self.outer.check_state(data := self._upload.view())
+                self.outer.check_state(data := self._upload.view(), request.learner)
                 if TensorFile(data).view("plesio.layout") != request.layout.encode():
                     raise CodecError("the uploaded state has other parameters than the run expects in this fragment")
             case m.BeginSnapshot():

@@ -207,7 +207,7 @@ class GroupSynchronizer(process.Synchronizer):
             if not (self.directory.intact and len(upload.pieces) == self.ranks and "layouts" in self.directory.agreed):
                 raise WireError(f"a state must have {self.ranks} pieces")
             layouts = [layout.to_json() for layout in await self._layouts()]
-            await self.directory.ask_all(map(m.CheckUpload, upload.pieces, layouts))
+            await self.directory.ask_all(map(m.CheckUpload, upload.pieces, layouts, [upload.name] * self.ranks))
         except WireError as error:
             subscriber = self.subscribers.connected.get(upload.name)
             self._refuse(upload.name, upload.generation, subscriber.channel if subscriber else None, error)
