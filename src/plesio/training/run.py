@@ -151,8 +151,8 @@ class Run(StateKeeper):
             atexit.register(self.script.at_exit)
             save_whole_files(engine.participant.first.keep_copy, PeriodicSaves(self.script).on_save)
             separate(self.index, engine.push_log.base.number if engine.push_log.base is not None else 0)
-            engine.participant.first.on_change = lambda held: number_process(self.index, held and not self.rank)
-            number_process(self.index, not self.rank and engine.participant.first.held)
+            engine.participant.first.on_change = lambda saves: number_process(self.index, saves and not self.rank)
+            number_process(self.index, not self.rank and engine.participant.first.saves)
         self._prepared = True
         script = self.script
         if script is not None:

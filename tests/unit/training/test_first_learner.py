@@ -30,9 +30,13 @@ def test_a_busy_script_gets_the_role_only_from_a_learner_that_has_died(died: boo
 def test_the_successor_of_an_ended_script_saves_only_after_a_further_step() -> None:
     steps = [60]
     role, ended = FirstRole("learner-1", lambda: steps[0]), SetFirst("learner-1", 1, True, epochs=4)
+    told: list[bool] = []
+    role.on_change = told.append
     role.on_handled(ended, came_late=False)
-    assert role.held and role.adds_nothing
+    assert role.held and role.adds_nothing and told == [False]
     steps[0] += 1
+    role.after_step()
+    assert told == [False, True]
     role.on_handled(ended, came_late=False)  # the coordinator repeats this message
     assert role.held and not role.adds_nothing
 

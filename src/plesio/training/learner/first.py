@@ -43,7 +43,7 @@ class FirstRole:
 
     If the first learner dies, its successor has the role at once, even while its script validates. If the first learner's
     script ends by itself, the successor gets the role only when it trains on. Otherwise both would save the same result.
-    `on_change`: gets whether this learner has the role now. It runs on the main thread, or on the connection's thread.
+    `on_change`: gets the new value of `saves`. It runs on the main thread, or on the connection's thread.
     `steps`: returns how many steps this learner has taken.
     `restores_best`: whether plesio restores the best score in a restarted script, as it does for trainers.
     """
@@ -58,7 +58,7 @@ class FirstRole:
         self._announced = self._saw_less = self.restores_best = False
         self.epoch = -1  # of this learner's newest step; -1 unless the DataLoader ends that step's loop
         self._first_epochs = 0  # see SetFirst.epochs
-        self.on_change: Callable[[bool], None] = lambda held: None
+        self.on_change: Callable[[bool], None] = lambda saves: None
         self._saved: set[str] = set()  # the paths that `keep_copy` has handled
         self._copies: Path | None = None  # the folder with its copies, if it has made any
 
@@ -70,6 +70,15 @@ class FirstRole:
     def adds_nothing(self) -> bool:
         """Whether this learner has taken no step since it got the role from a script that ended and saved by itself."""
         return self._inherited_at == self._steps() and not self.took_over
+
+    @property
+    def saves(self) -> bool:
+        """Whether this learner's script must save now. accelerate's main process must agree with this."""
+        return self.held and not self.adds_nothing
+
+    def after_step(self) -> None:
+        if self._inherited_at is not None:
+            self.on_change(self.saves)
 
     @property
     def _has_trained_on(self) -> bool:
@@ -95,7 +104,7 @@ class FirstRole:
         before, self._told = self._told, _gives_role(message, came_late)
         if self._told and not before and message.epochs:
             self._inherited_at = self._steps()
-        self.on_change(self.held)
+        self.on_change(self.saves)
         self._saw_less |= message.saw_less
         self._first_epochs = message.epochs or self._first_epochs
         if message.first and not self._told and self._unsaved_from is None:

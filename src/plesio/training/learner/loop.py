@@ -272,6 +272,7 @@ class LearnerEngine:
         if not weight:
             loss, self._loss = self._loss if loss is None else loss, None
             self.meter.step(tokens, loss, spent_s)
+            participant.first.after_step()
         participant.spans.add(Kind.COMPUTE, self.meter.left_s - spent_s, spent_s)
         rejoins, leaving = participant.rejoins, None
         if self.replica.kind == "local" and not early:  # in other rounds, new versions are applied after the push below

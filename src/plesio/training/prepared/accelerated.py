@@ -71,7 +71,7 @@ class AcceleratedLoader(LoaderProxy):
             loader.end()
 
     def _number_process(self) -> None:
-        number_process(self._script.index, self._script.engine.participant.first.held)
+        number_process(self._script.index, self._script.engine.participant.first.saves)
 
     def _marked(self) -> Iterator[tuple[Any, bool]]:
         """Yield each batch, and whether it is the last one."""

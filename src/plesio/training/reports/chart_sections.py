@@ -67,7 +67,7 @@ def held_out_loss(history: RunHistory, summary: dict[str, Any]) -> str:
             "Held-out loss",
             page.note(
                 "The held-out loss shows how good the model is on data that it is not trained on. It was not measured. "
-                "To measure it, give plesio a function of the model that returns this loss:"
+                "With Lightning, log it as val_loss. Otherwise give plesio a function of the model that returns this loss:"
             ),
             page.code(EVALUATE),
         )
