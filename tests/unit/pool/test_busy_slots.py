@@ -85,3 +85,12 @@ def test_the_user_learns_that_a_task_waits_because_the_idle_worker_cannot_import
     assert not said(pool)
     asked(pool, 20)
     assert f"node of x cannot import {FN}, and node of y is too busy to try it; node of x says: it" in said(pool)
+
+
+def test_a_slot_gets_no_tasks_while_its_event_loop_is_blocked() -> None:
+    pool = Bench("x")
+    pool.handle(s.DeclareConcurrent("x", "1", FN))
+    assert runs(pool.submit(1)) == {"x": [1]}
+    pool.handle(s.NodeUp("node of x", (("x", "1"),), slow=(0,), blocked=("x",)))
+    assert not runs(pool.submit(2))
+    assert runs(pool.handle(s.NodeUp("node of x", (("x", "1"),), slow=(0,)))) == {"x": [2]}

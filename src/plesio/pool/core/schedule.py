@@ -248,14 +248,14 @@ def _stays(tx: PoolTransaction, slot: SlotSchedule) -> bool:
 
 
 def _is_open(tx: PoolTransaction, slot: SlotSchedule) -> bool:
-    """Can the slot receive any tasks now? Not if it is full, stuck or about to end, or if its node is silent."""
-    return _stays(tx, slot) and len(slot.tasks) < WINDOW and not _is_stuck(tx, slot)
+    """Can the slot receive any tasks now? Not if it is full, stuck, blocked or about to end, or if its node is silent."""
+    return _stays(tx, slot) and len(slot.tasks) < WINDOW and not (slot.blocked or _is_stuck(tx, slot))
 
 
 def _is_stuck(tx: PoolTransaction, slot: SlotSchedule) -> bool:
     """Return whether a task blocks the slot: it waits for the pool, or it is first in line and has run too long.
 
-    A concurrent task never blocks its slot.
+    A concurrent task never counts here, because the pool cannot tell which tasks of its slot have started.
     """
     if tx.volatile.waiting.get(slot.name) in slot.tasks:
         return True

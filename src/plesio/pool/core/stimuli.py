@@ -113,6 +113,7 @@ class NodeUp(Stimulus, frozen=True):
     `running`: for each of these slots, the id of the task that it runs; 0: none.
     `waiting`: names of the slots whose task waits for the pool.
     `slow`: for each slot, a task that takes so long that the slot will ask the pool before it starts another one; 0: none.
+    `blocked`: names of the slots in which a concurrent task blocks the event loop.
     """
 
     node: str
@@ -120,6 +121,7 @@ class NodeUp(Stimulus, frozen=True):
     running: tuple[int, ...] = ()
     waiting: tuple[str, ...] = ()
     slow: tuple[int, ...] = ()
+    blocked: tuple[str, ...] = ()
 
 
 class NodeLost(Stimulus, frozen=True):

@@ -40,7 +40,7 @@ def node_up(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
             end_slot(tx, record, "gone")
     for (name, incarnation), id in zip(stimulus.slots, stimulus.slow, strict=False):
         if name in tx.volatile.slots and _find_slot(tx, name, incarnation) is not None:
-            tx.volatile.slots[name].slow = id
+            tx.volatile.slots[name].slow, tx.volatile.slots[name].blocked = id, name in stimulus.blocked
     for (name, incarnation), id in zip(stimulus.slots, stimulus.running, strict=False):
         if _find_slot(tx, name, incarnation) is not None:
             spares.set_waiting(tx, name, id if name in stimulus.waiting else None)

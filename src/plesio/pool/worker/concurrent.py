@@ -191,18 +191,17 @@ class ConcurrentTasks:
         return self.threads.abandoned() + self._asyncio_threads.abandoned()
 
     def _must_end_now(self) -> bool:
-        """Leave the pool if the process must be replaced. After FINISH_S, give up the running tasks and return True."""
+        """Decline new tasks if the process must end. If it must be replaced, fail its tasks after FINISH_S; return True."""
         ignoring = {id for id, overdue_s in self._overdue_s.items() if overdue_s > CLEAN_UP_S and id in self._items}
-        if self._replace_s is None:
-            if len(self._abandoned()) <= MAX_ABANDONED and not ignoring:
-                return False
+        if self._replace_s is None and (len(self._abandoned()) > MAX_ABANDONED or ignoring):
             self._replace_reason = IGNORED if ignoring else REPLACED
             print(f"{self.slot.settings.slot} replaces its process: {self._replace_reason}", file=sys.stderr, flush=True)
             self.slot.status.set_replaced(not ignoring)
             self.slot.leaving, self._replace_s = True, time.monotonic() + FINISH_S
-        with self._using_connection():
-            self.slot.decline_tasks()  # each time, because the pool forgets it when the slot reconnects
-        if time.monotonic() < self._replace_s and self._items.keys() - ignoring:
+        if self.slot.leaving:
+            with self._using_connection():
+                self.slot.decline_tasks()  # each time, because the pool forgets it when the slot reconnects
+        if self._replace_s is None or (time.monotonic() < self._replace_s and self._items.keys() - ignoring):
             return False
         for item in self._items.values():
             if item.id in ignoring - self._cancelled:

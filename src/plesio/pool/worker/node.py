@@ -44,6 +44,8 @@ CHECK_S = 0.1  # time between two checks of the slots' timeouts and memory
 SPARE_S = 10.0  # a spare slot ends when it was not needed for this long
 MAX_NESTING = 50  # how many levels deep tasks may wait for each other; each level needs a spare slot
 DRAIN_S = 30.0  # how long a node waits for running tasks before it ends
+BLOCKED_S, SAY_BLOCKED_S = 1.0, 30.0  # when a slot with a blocked event loop gets no more tasks, and when the user hears
+UNBLOCK = "run blocking calls with asyncio.to_thread; if the task hangs, cancel it, and give it a timeout_s"
 SECOND_SIGNAL_S = 0.5  # a second SIGINT or SIGTERM is ignored if it comes this soon after the first
 FLAP_S, FLAPS = 2.0, 5  # the node warns the user after FLAPS connections in a row that each lasted less than FLAP_S
 # The timeouts of successive attempts to connect to the coordinator. Meanwhile the node cannot watch its slots,
@@ -106,6 +108,7 @@ class WorkerNode:
         self._leaving_s = 0.0
         self._waiting: dict[str, int] = {}  # slot -> its task that waits for the pool
         self._slow: tuple[int, ...] = ()  # the slow tasks in the last heartbeat
+        self._blocked: set[str] = set()  # the blocked slots that the user knows of
         self._pauses, self._answers_s = ReconnectPauses(), itertools.cycle(ANSWER_S)
         self._joined_s, self._flaps = -FLAP_S, 0
         self._told = ""  # what the user was told since the last connection failed
@@ -226,7 +229,11 @@ class WorkerNode:
         slots = tuple((slot.name, slot.incarnation) for slot in alive)
         waiting = tuple(slot.name for slot in alive if slot.waiting)
         self._slow = tuple(slot.status.slow_task() for slot in alive)
-        self._send(s.NodeUp(self.settings.name, slots, tuple(slot.running for slot in alive), waiting, self._slow))
+        running, blocked = tuple(slot.running for slot in alive), tuple(x.name for x in alive if x.blocked_s() > BLOCKED_S)
+        self._send(s.NodeUp(self.settings.name, slots, running, waiting, self._slow, blocked))
+        told, self._blocked = self._blocked, {slot.name for slot in alive if slot.blocked_s() > SAY_BLOCKED_S}
+        for name in self._blocked - told:
+            self.say(f"a task has blocked all async and thread tasks of {name} for {SAY_BLOCKED_S:g} s; {UNBLOCK}")
 
     def _has_new_slow_task(self) -> bool:
         return not {x.status.slow_task() for x in self.slots if x.alive and not x.is_unkillable} <= {0, *self._slow}
@@ -347,7 +354,7 @@ class WorkerNode:
         """End the slots: they finish or interrupt running tasks, and return queued ones. After DRAIN_S, kill them."""
         until_s, asked_s = time.monotonic() + DRAIN_S, 0.0
         self.slots = [slot for slot in self.slots if not (slot.alive and slot.is_unkillable)]
-        busy = sum(slot.alive and slot.running != 0 for slot in self.slots)
+        busy = sum(slot.alive and slot.status.is_busy() for slot in self.slots)
         if busy:
             self.say(f"waiting up to {DRAIN_S:.0f} s for running tasks ({busy}); press Ctrl-C again to end them now")
         while any(slot.alive for slot in self.slots) and time.monotonic() < until_s and not self.hurry:

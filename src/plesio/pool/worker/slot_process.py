@@ -69,6 +69,11 @@ class SlotProcess:
         """Whether a running task of this slot waits for the pool, for example for another task's result."""
         return self.alive and self.status.is_waiting()
 
+    def blocked_s(self) -> float:
+        """Return for how long the event loop of the slot's concurrent tasks has not run; 0.0 if it has no such tasks."""
+        turn = self.status.last_turn()
+        return 0.0 if turn is None else time.monotonic() - turn[0]
+
     def start(self) -> None:
         """Fork a new process for the slot. It gets a new `incarnation`, a secret id."""
         self.incarnation, self.is_unkillable = secrets.token_hex(8), False
