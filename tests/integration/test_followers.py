@@ -413,7 +413,7 @@ def test_followers_that_read_nothing_hold_few_copies_of_frozen_parameters(start:
                 contextlib.closing(blocking.connect("127.0.0.1", run.port, TOKEN, "follower", kind="bulk"))
             )
             stuck.send(messages.encode(messages.FollowRun({"newest": None})))
-            assert stuck.ready(60), count
+            wait_for(lambda n=count: sum(bool(x.pinned) for x in list(followers.links.values())) == n, "an image", 60)
             outer.buffers.update({name: tensor + change for name, tensor in buffers.frozen(outer.buffers).items()})
             run.step()
         assert len({id(link.pinned) for link in list(followers.links.values())}) == copies

@@ -91,7 +91,7 @@ STANDBYS = """
 SELECT DISTINCT split_part(query, ': ', 2) FROM pg_stat_activity
 WHERE datname = current_database() AND usename = session_user AND starts_with(query, %(prefix)s)
   AND query_start > now() - interval '10 s'"""
-# plesio trusts an owner who is a member of this role or of the database's owner, as every superuser is.
+# plesio trusts the members of this role, and the members of the role that owns the database. That includes all superusers.
 # It also trusts this role's groups, unless this role is a superuser, because a superuser is in all groups.
 FOREIGN_OWNERS = """
 SELECT relname::text, owner.rolname::text FROM pg_class JOIN pg_roles AS owner ON owner.oid = relowner
