@@ -5,6 +5,7 @@ A token never appears in arguments, logs or the journal.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import secrets
@@ -15,6 +16,7 @@ from plesio import permissions
 from plesio.errors import UserError
 
 MIN_CHARACTERS = 16
+GITIGNORE = "# plesio's secrets\n/token\n/*-token\n/page-key\n/api-key\n/store\n!/store/\n/journal.db*\n"
 
 
 def read_or_create(path: Path) -> str:
@@ -32,6 +34,7 @@ def read_or_create(path: Path) -> str:
     except OSError as error:
         path.unlink()  # an empty file would make the next start fail, too
         raise UserError(f"cannot write the token file {path}: {error.strerror}; free some space on its disk") from error
+    _hide_from_git(path)
     return token
 
 
@@ -43,6 +46,15 @@ def write(path: Path, token: str) -> None:
     with os.fdopen(descriptor, "w") as file:
         file.write(token + "\n")
     temporary.replace(path)
+    _hide_from_git(path)
+
+
+def _hide_from_git(path: Path) -> None:
+    """In a repository, give the token's folder a .gitignore if it has none. Otherwise `git add .` would add the secrets."""
+    with contextlib.suppress(OSError):
+        if any((folder / ".git").exists() for folder in path.resolve().parents):
+            with path.with_name(".gitignore").open("xb") as file:
+                file.write(os.fsencode(GITIGNORE + "/" + re.sub(r"[^\w.-]", "?", path.name) + "\n"))
 
 
 def read_again(path: str, refused: str) -> tuple[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -41,3 +42,17 @@ def test_a_missing_file_is_an_error_for_a_reader(tmp_path: Path) -> None:
         tokens.read(tmp_path / "none")
     with pytest.raises(UserError, match="choose another"):
         tokens.read_or_create(tmp_path / "no" / "folder")
+
+
+def test_git_adds_no_new_token_and_the_users_rules_stay(tmp_path: Path) -> None:
+    for folder in ("pool", "keys", "own"):
+        (tmp_path / folder).mkdir()
+    subprocess.run(["git", "init", "-q", tmp_path], check=True, timeout=60)
+    (tmp_path / "own/.gitignore").write_text("mine\n")
+    for name in ("pool/token", "pool/http-token", "keys/my [key]", "own/mine"):
+        tokens.read_or_create(tmp_path / name)
+    tokens.write(tmp_path / "pool/store", "postgresql://me:password@host")
+    (tmp_path / "pool/report.html").touch()
+    added = subprocess.run(["git", "-C", tmp_path, "ls-files", "-o", "--exclude-standard"], capture_output=True, timeout=60)
+    assert added.stdout.decode().split() == ["keys/.gitignore", "own/.gitignore", "pool/.gitignore", "pool/report.html"]
+    assert (tmp_path / "own/.gitignore").read_text() == "mine\n"
