@@ -218,7 +218,7 @@ def test_sqlite_uses_the_requested_durability(tmp_path: Path) -> None:
             assert store._db.execute("PRAGMA synchronous").fetchone() == (level,)
 
     with_stores(scenario, SqliteStore(tmp_path / "n"), SqliteStore(tmp_path / "f", sync="full"))
-    with pytest.raises(UserError, match="known are: normal, full"):
+    with pytest.raises(UserError, match="must be 'normal' or 'full'"):
         asyncio.run(SqliteStore(tmp_path / "x", sync="off").open())  # type: ignore[arg-type]
 
 

@@ -156,7 +156,7 @@ class Blocks(Stage, ABC):
     def chunks(self, flat: Tensor, payload: Tensor, at_once: bool) -> Iterator[Chunk]:
         """Split a tensor into chunks. Each Chunk also has the parts of `payload` that the caller must fill.
 
-        `at_once`: if no copy is needed, put all complete blocks into one chunk, and an incomplete last block into another.
+        `at_once`: if `flat` is contiguous float32, put all complete blocks into one chunk. The rest gets a second chunk.
         """
         numel, offset = flat.numel(), self._codes_offset(flat.numel())
         scales = payload.numpy()[self.head_bytes : offset].view(np.float32 if self.wide else np.uint16)

@@ -67,7 +67,7 @@ class SqliteStore:
     async def open(self) -> None:
         """Open the file, or create it with access for its owner only. Its folder must exist."""
         if self._sync not in ("normal", "full"):
-            raise UserError(f"sync {self._sync!r} of the journal is unknown; known are: normal, full")
+            raise UserError(f"the journal's option sync must be 'normal' or 'full', not {self._sync!r}")
         try:  # If SQLite created the file, other users could read it and its write-ahead log.
             os.close(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600))
         except OSError as error:

@@ -66,11 +66,11 @@ def bandwidth_for(
     utilisation: float, method: str, *, params: float, layers: int, step_s: float, every: int, fragment_layers: int = 3,
     payload_factor: float | None = None,
 ) -> float:  # fmt: skip
-    """Return the lowest speed of the paper's grid, in bit/s, at which the accelerators compute this share of the time.
+    """Return the lowest link speed, in bit/s, that reaches `utilisation`. Tries the speeds of the Streaming DiLoCo paper.
 
     `utilisation`: above 0 and below 1. `method`: one of METHODS. `every`: the steps between two exchanges of a layer.
     `payload_factor`: the bytes on the link, as a share of 16 bits for each parameter; by default PAYLOAD_FACTOR.
-    Above 1000 Gbit/s, the grid goes on in equal steps. Raises UserError for arguments that are out of range.
+    Each speed is 21 % above the last, also beyond 1000 Gbit/s. Raises UserError for arguments that are out of range.
     """
     if not 0 < utilisation < 1:
         raise UserError(f"utilisation={utilisation} must be above 0 and below 1; write 0.95 for 95 %")

@@ -109,7 +109,7 @@ def measure_calls(model: str) -> dict[bool, CallCost]:
 
     def step_s(rows: int) -> float:
         if not isinstance(engine := loaded.make_engine("probe"), TextEngine):
-            raise UserError(f"--probe times only models that generate text; for {model}, give --step-s and --row-s")
+            raise UserError(f"--probe times only text generators; for {model}, give --step-s and --row-s instead")
         engine.vocabulary = dataclasses.replace(engine.vocabulary, ends=frozenset())
         for id in range(rows):
             engine.submit(m.ServeRequest(id, "complete", b'"Once"', sampling=m.Sampling(2 * PROBED_STEPS)))

@@ -178,7 +178,7 @@ class Run(StateKeeper):
 
     @property
     def address(self) -> str:
-        """The run's HOST:PORT, for `plesio.follow`. Other machines reach it only if the run was started with --listen."""
+        """For `plesio.follow`: HOST:PORT of each coordinator, separated by commas. Other machines need --listen."""
         connection = self._joined("address").participant.connection
         here = dict.fromkeys(("127.0.0.1", "::1") if connection.listens_everywhere else (), socket.gethostname())
         return ",".join(f"{here.get(host, host)}:{port}" for host, port in connection.coordinators.all())

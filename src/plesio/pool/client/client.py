@@ -99,7 +99,7 @@ class Client(AsyncExecutor):
                 print(f"plesio: {WAITS_FOR_TASKS.format(count)}", file=sys.stderr)
 
     def close(self, *, keep_results: bool = False) -> None:
-        """Release all locks and disconnect. Submitted tasks still run, unless this was an embedded pool's last client.
+        """Release all locks and disconnect. Tasks go on, but a pool that `connect` started ends with its last client.
 
         The pool deletes received results of 1 MiB or more, unless `keep_results` is true, or you know their key or name.
         Without `keep_results`, the client prints a line about failed tasks whose futures the program never reads.

@@ -87,7 +87,7 @@ class Future(concurrent.futures.Future[Any]):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the encoded result, without its parts in shared memory. 0: there is no result yet."""
+        """The size of the encoded result, without its parts in shared memory. 0 if the task has not ended, or has failed."""
         return 0 if self._data is None else len(self._data)
 
     def done(self) -> bool:

@@ -155,7 +155,7 @@ class ClientMessages:
         return tuple(self._unsettled)
 
     def held(self) -> list[int]:
-        """Return the ids of received messages without any settlement."""
+        """Return the ids of received messages that the program has neither acked nor nacked."""
         return sorted(set(self._unsettled).difference(*(settlement.ids for settlement in self._settling.values())))
 
     def resend(self) -> list[SettleMessages | TakeMessages]:

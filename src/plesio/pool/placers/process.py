@@ -37,7 +37,7 @@ class Placer(Protocol):
         """Prepare to start workers like `order`. May wait. Raises UserError if no worker could ever start."""
 
     def poll(self, leave: bool) -> tuple[Messages, bool]:
-        """Start missing workers; with `leave`, let all finish their tasks. Return new messages, and whether all left."""
+        """Start missing workers, or with `leave`, let all finish their tasks and end. Return (new messages, all ended)."""
 
     def close(self) -> None:
         """Release what `open` has acquired, also if `open` failed."""

@@ -148,7 +148,7 @@ class Functions:
         return _import(name.rpartition(":")[0]).__name__
 
     def missing_defaults(self, item: QueuedTask) -> Recipe | None:
-        """Return the options in `@plesio.task` if the task was submitted by name and lacks one of them."""
+        """Return the options of the function's `@plesio.task` if the task lacks one. Only for tasks submitted by name."""
         given = item.origin.given
         if given is None or not isinstance(options := getattr(self.get(item.fn), "__plesio_options__", None), Recipe):
             return None
