@@ -174,8 +174,8 @@ class SlotProcess:
     def end(self, *, unwind: bool) -> None:
         """End the process in the middle of its tasks. Call this again and again until the process has ended.
 
-        `unwind`: first raise Stopped in a plain task. The process always flushes its files, because they may buffer what
-        finished tasks have written.
+        `unwind`: first raise Stopped in a plain task. Unless it is stuck in compiled code, the process flushes its files,
+        because they may buffer what finished tasks have written.
         """
         now_s = time.monotonic()
         if self._flush_s is None:

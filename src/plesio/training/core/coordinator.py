@@ -253,7 +253,7 @@ def _leave(tx: RunTransaction, stimulus: s.Leave) -> None:
     member = tx.durable.members.get(stimulus.name)
     if member is not None and member.live and member.generation == stimulus.generation:
         tx.heartbeats(member.name).beat(tx.now_s)
-        tx.volatile.leaving[member.name], tx.volatile.done[member.name] = member.generation, stimulus.done
+        tx.volatile.leaving[member.name], tx.volatile.leaves[member.name] = member.generation, stimulus
         if stimulus.epochs > 0 and member.name == tx.durable.first and not tx.volatile.script_epochs:
             tx.volatile.script_epochs = stimulus.epochs
             for other in tx.durable.live_members:

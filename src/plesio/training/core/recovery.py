@@ -15,9 +15,9 @@ LOST_S = 300.0  # a learner that is silent for this long is ended, even if no ot
 def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
     """End a learner's generation, and take back the units that are leased to it. `reason`: see MemberEnded."""
     returned, partial = ledger.units_of_ended_member(tx.durable, member)
-    first, done = tx.durable.first, tx.volatile.done.pop(member.name, False)
+    first, leave = tx.durable.first, tx.volatile.leaves.pop(member.name, s.Leave(member.name, member.generation))
     was_first = member.name == first and tx.durable.merged is not None and tx.durable.merged.number > 0
-    tx.emit(f.MemberEnded(member.name, member.generation, reason, returned, partial, done, was_first))
+    tx.emit(f.MemberEnded(member.name, member.generation, reason, returned, partial, leave.done, was_first))
     volatile = tx.volatile
     for table in (
         volatile.heartbeats, volatile.unit_requests, volatile.denied_requests, volatile.leaving, volatile.first_pushes,
@@ -31,7 +31,8 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
     if successor is not None and successor.live and successor.name != first:
         # After `plesio resume`, the role can move again, until all learners have joined.
         is_new = tx.durable.merged is None or successor.joined >= tx.durable.merged.number  # `>` after a roll-back
-        tell_first(tx, successor, died=reason in ("killed", "silent", "replaced") and not is_new)
+        died = leave.terminated or reason in ("killed", "silent", "replaced")  # its script has not saved the end
+        tell_first(tx, successor, died=died and not is_new)
 
 
 def tell_first(tx: RunTransaction, member: Member, died: bool = False) -> None:

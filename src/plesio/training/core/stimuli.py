@@ -89,12 +89,13 @@ class Leave(FromLearner, frozen=True):
     """A learner that has sent all its work asks to leave. It waits for the answer, Goodbye, for a limited time.
 
     `epochs`: if the script has ended by itself, for how many data epochs it has trained; else 0.
-    `done`: whether the script has ended by itself, and not because of an error or a signal.
+    `done`: whether the script has ended by itself, and not because of an error or a signal. `terminated`: it got SIGTERM.
     """
 
     epochs: int = 0
     done: bool = False
     position: DataPosition | None = None  # after its last step, even if that step is lost
+    terminated: bool = False
 
 
 class ConnectionClosed(FromLearner, frozen=True):

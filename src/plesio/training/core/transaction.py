@@ -28,7 +28,7 @@ class VolatileRun(msgspec.Struct):
     capped: bool = False  # see GrantUnits
     admitting: set[str] = set()  # new learners that the next synchronous round waits for
     leaving: dict[str, int] = {}  # learners that asked to leave, each with its generation
-    done: dict[str, bool] = {}  # for each learner in `leaving`: see Leave
+    leaves: dict[str, s.Leave] = {}  # the request of each learner in `leaving`
     longest: float = 0.0  # see `start.chance_cosine`
     final_steps: dict[int, int] = {}  # for each part of a stream: the position at which its script has ended
     merged_in: dict[str, Version] = {}  # learner -> the newest version with one of its pushes

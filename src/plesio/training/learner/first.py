@@ -59,6 +59,7 @@ class FirstRole:
         self.epoch = -1  # of this learner's newest step; -1 unless the DataLoader ends that step's loop
         self._first_epochs = 0  # see SetFirst.epochs
         self.on_change: Callable[[bool], None] = lambda saves: None
+        self.is_ending: Callable[[], bool] = lambda: False  # whether this learner has got SIGTERM, as at a run's Ctrl-C
         self._saved: set[str] = set()  # the paths that `keep_copy` has handled
         self._copies: Path | None = None  # the folder with its copies, if it has made any
 
@@ -90,6 +91,8 @@ class FirstRole:
 
     def on_arrival(self, message: SetFirst, came_late: bool, restarted: bool) -> None:
         """Take the role if its holder has died. Called on the connection's thread."""
+        if self.is_ending():
+            return
         first = _gives_role(message, came_late or restarted)  # `came_late` is not known yet while a learner joins
         if first and (message.died or restarted) and not self._announced:
             reason = f"{FIRST_DIED}, so " if message.died else ""
@@ -134,7 +137,7 @@ class FirstRole:
 
     def check_end(self, last_seen: bool | None) -> None:
         """Warn if a saved model may be missing or wrong. `last_seen`: the last `run.first` that the script has read."""
-        if self.took_over and last_seen is False:
+        if self.took_over and last_seen is False and not self.is_ending():
             logs.warn(TOO_LATE)
         elif self._unsaved_from is not None and (unsaved := self._steps() - self._unsaved_from):
             logs.warn(NOT_SAVED.format(unsaved))

@@ -49,8 +49,8 @@ class LearnerEngine:
         self.data_part = 0, 1  # (index, count): in a group, the part of each batch that this rank gets
         self.arrivals = self.participant.arrivals
         self.push_log = self.participant.push_log
-        self.replica = self.participant.replica
-        self.meter = self.participant.meter
+        self.replica, self.meter = self.participant.replica, self.participant.meter
+        self.participant.first.is_ending = lambda: self.exit_requested
         self.replica.optimizers.flush = lambda: self._push_gradient(weight=1.0)
         self._loss: float | None = None  # the loss that the script has logged since its last step
         self._in_iteration = False  # whether a filler has got a version after which a further optimizer steps
@@ -91,7 +91,8 @@ class LearnerEngine:
                 participant.push_residual()
             last_transfers.wait_for_pushes(participant, LEAVE_S / 2)
             asked, log, done = -1, self.push_log, launcher.succeeded.is_set() and not self.exit_requested
-            participant.connection.leave(s.Leave(log.name, log.generation, self.epochs_trained, done, log.position))
+            request = s.Leave(log.name, log.generation, self.epochs_trained, done, log.position, self.exit_requested)
+            participant.connection.leave(request)
             while asked != (asked := self.arrivals.uploads):
                 participant.handle_until(lambda: participant.may_exit, time.monotonic() + LEAVE_S)
                 if participant.decide("asked to exit", self.exit_requested and not participant.connection.is_uploading()):

@@ -11,14 +11,16 @@ from plesio.training.prepared.loader import LoaderProxy, PreparedLoader
 from plesio.training.prepared.script import PreparedScript
 
 _END = object()
+_number = 0  # see number_process
 
 
 def number_process(index: int, first: bool) -> None:
     """If the script uses accelerate, tell it this process's number: 0 for the first learner, which saves and prints."""
-    state = sys.modules.get("accelerate.state")
+    global _number
+    state, _number = sys.modules.get("accelerate.state"), 0 if first else max(index, 1)
     if state is not None and state.is_initialized():
-        for shared in (state.PartialState(), state.AcceleratorState()):
-            shared.process_index = shared.local_process_index = 0 if first else max(index, 1)
+        for kind in (state.PartialState, state.AcceleratorState):  # each new TrainingArguments clears their instances
+            kind.process_index = kind.local_process_index = property(lambda _: _number, lambda *_: None)
         if state.PartialState().num_processes == 1:
             dispatcher = sys.modules["accelerate.data_loader"].DataLoaderDispatcher
             dispatcher.state = property(lambda _: _OnlyProcess(), lambda *_: None)
