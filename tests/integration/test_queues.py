@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import enum
 import gc
+import itertools
 import os
 import shlex
 import signal
@@ -699,3 +700,19 @@ def test_a_loop_that_cancels_each_wait_too_early_is_told_so(far: Client, kind: s
     (queue := far.queue("hasty")).put_many(range(100))
     (event := far.event("hasty")).set()
     wait_for(poll, "the client has warned")
+
+
+def test_a_loop_that_collects_all_messages_says_that_it_never_ends(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue, said = client.queue("collected"), []
+    monkeypatch.setattr("plesio.pool.client.queues.IDLE_S", 0.1)
+    monkeypatch.setattr(notices, "say", said.append)
+    queue.put("first")
+    with ThreadPoolExecutor(1) as thread:
+        taken = thread.submit(lambda: list(itertools.islice(queue, 2)))
+        try:
+            wait_for(lambda: any("'collected' waits for more" in text for text in said), "the client says why it waits")
+        finally:
+            queue.put("second")
+        messages = taken.result(WAIT_S)
+    assert [message.value for message in messages] == ["first", "second"]
+    queue.ack_many(messages)

@@ -140,7 +140,7 @@ class SharedCallbacks:
 
     def follow(self) -> None:
         """Continue the record if this learner's replay has ended, or if it has become the first learner."""
-        if self._replays and not self._run.replaying:
+        if self._replays and not self._script.replaying:
             self._replays = False
             _restore(self._trainer.early_stopping_callbacks, (record := self._read()).get("stopping", {}))
             for callback in self._trainer.early_stopping_callbacks if record else ():

@@ -59,7 +59,7 @@ def prepare(folder: Path, url: str, token_path: Path, standby: bool, say: Callab
                 if not token_path.exists():
                     raise UserError(
                         f"the token file {token_path} is missing; copy it from the machine that started the pool. "
-                        "For a separate pool, omit --standby, and add ?journal=NAME to the URL"
+                        f"For a separate pool, {'omit --standby, and ' * standby}add ?journal=NAME to the URL"
                     )
                 await check_token(store, token_file.read(token_path))
             return await store.risk(), (await store.head()).epoch

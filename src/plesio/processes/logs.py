@@ -91,12 +91,14 @@ def cut(log: Path, limit_bytes: int = LIMIT_BYTES) -> bool:
         return False
     temporary = log.with_name(log.name + ".tmp")
     try:
-        with log.open("r+b", buffering=0) as source, temporary.open("wb", buffering=0) as target:
+        temporary.unlink(missing_ok=True)
+        with log.open("r+b", buffering=0) as source, open_private(temporary) as target:
             with contextlib.suppress(OSError):  # some file systems have no permissions
                 os.fchmod(target.fileno(), os.fstat(source.fileno()).st_mode & 0o777)
             source.seek(max(0, log.stat().st_size - 2 * limit_bytes))  # copy only the newest part of a huge log
             while chunk := source.read(_COPY_BYTES):
                 target.write(chunk)
+                target.flush()  # so that a full disk raises before the log is emptied
             os.ftruncate(source.fileno(), 0)
         temporary.replace(f"{log}.1")
     except OSError:

@@ -34,8 +34,7 @@ class Unit:
     """
 
     def __init__(self, epoch: int, index: int, dataset: Dataset, order: np.ndarray[Any, Any]) -> None:
-        self.epoch = epoch
-        self.index = index
+        self.epoch, self.index = epoch, index
         self.start = index * dataset.unit_size
         self.stop = min(self.start + dataset.unit_size, dataset.n_samples)
         self.samples = order[self.start : self.stop]
@@ -119,7 +118,9 @@ class Run(StateKeeper):
 
         The model does not change while this is true, so skip your check for early stopping. Keep calling `scheduler.step()`.
         """
-        return self.script is not None and self.script.replaying
+        from plesio.training.prepared.overruns import read_replaying
+
+        return self.script is not None and read_replaying(self.script)
 
     def prepare(self, *objects: Any, evaluate: Callable[..., float] | None = None) -> Any:
         """Join the run with a script's models, optimizers and loaders. Use the returned objects, in the same order.

@@ -119,3 +119,12 @@ def test_a_started_process_renames_the_large_log_of_an_earlier_one(tmp_path: Pat
     program = "import pathlib, sys, plesio.processes.logs as l; l.redirect_output(pathlib.Path(sys.argv[1])); print(1)"
     subprocess.run([sys.executable, "-c", program, str(log)], check=True, timeout=60)
     assert log.read_text() == "1\n" and older(log).read_bytes().startswith(b"old\n")
+
+
+def test_the_copy_of_a_log_is_private_from_its_creation(log: Path, writer: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another user could open the copy before its permissions are set, and read it afterwards."""
+    os.write(writer, b"x" * 200)
+    log.with_name(log.name + ".tmp").write_bytes(b"left by a crash")
+    monkeypatch.setattr(os, "fchmod", lambda *_: None)
+    assert logs.cut(log, 100) and older(log).read_bytes() == b"x" * 200
+    assert older(log).stat().st_mode & 0o777 == 0o600

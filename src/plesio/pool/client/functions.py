@@ -149,6 +149,8 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
     owner = getattr(function, "__self__", None)
     if isinstance(owner, type):  # an inherited class method has the name of the base class
         module, path = owner.__module__, f"{owner.__qualname__}.{function.__name__}"
+    if hasattr(function, "__objclass__"):
+        raise UserError(f"workers cannot import the built-in method {path}; call it in a function of your own")
     if not module or not path or "<" in path:
         shown = path or type(function).__name__
         wraps = "" if shown.endswith(">") else "; if a decorator has created it, use functools.wraps in the decorator"

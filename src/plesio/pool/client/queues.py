@@ -10,7 +10,7 @@ from numbers import Real
 from typing import Any, NoReturn
 
 from plesio.errors import PlesioError, SegmentGone, UserError
-from plesio.pool.client import forks
+from plesio.pool.client import forks, notices
 from plesio.pool.client.arguments import seconds_of
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.consumer import MessageConsumer
@@ -34,6 +34,8 @@ from plesio.pool.segments import segments_of
 from plesio.values import SegmentStore, decode, encode
 
 DRAINED = 1000  # how many messages `drain` takes or settles at once
+IDLE_S = 30.0  # a loop that holds messages and gets no further one warns after this many seconds
+ENDLESS = "a loop over queue {!r} waits for more messages, and never ends by itself; to take all messages, call `drain()`"
 
 
 class ReceivedMessage:
@@ -252,8 +254,13 @@ class MessageQueue:
 
     def __iter__(self) -> Iterator[ReceivedMessage]:
         """Take messages as they arrive, and yield them. The loop never ends by itself."""
+        last, told = None, False  # `last`: the id of the newest message
         while True:
-            yield from self.get_many(1)
+            if messages := self.get_many(1, IDLE_S if last in self._unsettled and not told else None):
+                last = messages[0].id
+                yield messages.pop()
+            elif told := last in self._unsettled:  # as in `list(queue)`
+                notices.say(ENDLESS.format(self.name))
 
     async def __aiter__(self) -> AsyncIterator[ReceivedMessage]:
         """Do what `__iter__` does, for coroutines."""

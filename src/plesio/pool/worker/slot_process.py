@@ -17,6 +17,7 @@ from plesio.pool.worker.status import SlotStatus
 from plesio.processes.forked import ForkedProcess, resident_bytes
 from plesio.processes.frozen import STOPPED, FreezeWatch
 from plesio.processes.launcher import UNKILLABLE_S
+from plesio.processes.logs import open_private
 from plesio.processes.restarts import RestartPolicy, describe_exit
 
 OVERTIME_S = 2.0  # a task has at least this many seconds to stop when asked to; then the node kills the slot's process
@@ -162,8 +163,8 @@ class SlotProcess:
         self.kill(kind, f"{reason}; {BLOCKS}")
 
     def _log(self, stack: str) -> None:
-        with contextlib.suppress(OSError), self.process.log.open("a", encoding="utf-8") as log:
-            log.write(stack)
+        with contextlib.suppress(OSError), open_private(self.process.log) as log:
+            log.write(stack.encode(errors="backslashreplace"))
 
     def kill(self, kind: str, reason: str) -> None:
         """Kill the process. `ended` then returns this kind of failure and this reason."""

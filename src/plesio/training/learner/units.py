@@ -43,6 +43,7 @@ class LeasedUnits:
         self.seed = 0  # the seed with which all learners shuffle the samples
         self.epochs = 0  # if not 0, a late learner's script must end after this many epochs; see SetFirst
         self.dealt = self.pushed = 0  # see GrantUnits
+        self.per_epoch = 0  # how many units an epoch had in the newest request
         self.group = 1  # see AskUnits
         self.capped = False  # whether this learner or another one is capped; see AskUnits
         self.open_request: int | None = None
@@ -63,7 +64,7 @@ class LeasedUnits:
         """Return a request for more units, and remember that it is open. `until_epoch`: see AskUnits."""
         self._requests += 1
         self.open_request, self.over, self.none_free = self._requests, None, False
-        self._until_epoch = until_epoch
+        self._until_epoch, self.per_epoch = until_epoch, dataset.units
         return s.AskUnits(name, generation, self._requests, count, dataset, until_epoch, self.group, self.capped)
 
     def is_outdated(self, until_epoch: int | None) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 from collections.abc import Iterator
@@ -64,6 +65,11 @@ UNDEFINED = ("NameError", "UnboundLocalError", "AttributeError")  # see TOOK_OVE
 AFTER_END = (
     "the run has reached its limit, such as --epochs, but the script begins a further epoch. Such epochs get one batch, and "
     "train nothing. A checkpoint that the script saves in them has too high an epoch; leave your loop when `run.finished`"
+)
+SKIPS_END = (
+    "the run was interrupted near the end of an epoch, and the first learner has only replayed that epoch. So the script "
+    "may never have run its lines under `if not run.replaying:` for that epoch, and its checkpoint may be missing. "
+    "To be sure of the last one, save once more after all epochs, under `if run.first:` alone"
 )
 OVERSHOOTS = (
     "this learner has taken more than its share of the steps, and its learning rate has {}. If the script computes the rate "
@@ -175,6 +181,21 @@ def watching_the_end(script: PreparedScript, epoch: int) -> Iterator[None]:
     if over and script.optimizer_steps > steps and script.engine.participant.first.held and not script.handles_end:
         script.handles_end = True  # so the warning is not repeated
         logs.warn(AFTER_END)
+
+
+def read_replaying(script: PreparedScript) -> bool:
+    """Return `run.replaying`. Warn if the first learner reads it after an epoch whose end no learner has got past."""
+    if not (script.replaying and script.passed and script.between_passes):
+        return script.replaying
+    participant, epochs = script.engine.participant, 0 if script.dealt is None else script.dealt.exact_epoch()
+    if epochs > 0 and participant.units.pushed == epochs * participant.units.per_epoch and participant.first.saves:
+        _warn_of_skipped_end()
+    return True
+
+
+@functools.cache  # once
+def _warn_of_skipped_end() -> None:
+    logs.warn(SKIPS_END)
 
 
 def explain_error(script: PreparedScript, *, overran: bool, replays: bool) -> None:

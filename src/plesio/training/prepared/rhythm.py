@@ -12,7 +12,7 @@ JUMPS = (
     "the script calls `step()` of its {} only every {} steps of this learner. So the learning rate changes in larger jumps "
     "than without plesio, and differs between the learners. Call the scheduler after each step of the optimizer, and give "
     "it the interval, as with the `step_size` of StepLR; or compute the rate from `run.step`. If the schedule counts "
-    f"epochs, it can {TOO_EARLY}; then make the scheduler after run.prepare(...)"
+    f"epochs, it can {TOO_EARLY}; call it after the DataLoader's loop. Without such a loop, make it after run.prepare(...)"
 )
 BEGINS_ANEW = (
     f"the script continues from its checkpoint after {{}} epochs, but its {{}} {SCHEDULE_ANEW}. Ignore this if your "
