@@ -77,8 +77,9 @@ def test_the_later_repetitions_are_summed_up() -> None:
         [table[key]["seconds"] for table in tables]
         for key in (("default", 100), ("ddp:powersgd16-fp16", 100), ("script:alone", 0))
     )
-    assert f"In {len(own)} later ones, plesio did better at 100 Mbit/s: its median was {median(own):.0f} s." in README
-    assert f"PowerSGD won {sum(map(operator.lt, peer, own))} of them, and one machine alone won none" in README
+    assert f"benchmark {len(own)} more times. At 100 Mbit/s, the medians were {median(own):.0f} s for plesio, " in README
+    assert f"{median(peer):.0f} s for PowerSGD and {median(alone):.0f} s for one machine alone" in README
+    assert f"PowerSGD beat plesio in {sum(map(operator.lt, peer, own))} of them, and one machine alone in none" in README
     assert not any(map(operator.lt, alone, own))
 
 
