@@ -119,7 +119,7 @@ def keep_rates(trainer: Any, then: Callable[[], object]) -> None:
 class SharedCallbacks:
     """The ModelCheckpoint and EarlyStopping callbacks of one learner during `trainer.fit`. Owned by the main thread.
 
-    `saves`: whether this learner has continued the record, so that it may write and delete checkpoints.
+    `saves`: whether this learner may write and delete checkpoints. Only the first learner may, and not during a replay.
     """
 
     def __init__(self, run: Run, trainer: Any) -> None:

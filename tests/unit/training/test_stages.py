@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
@@ -18,7 +20,7 @@ from plesio.training.groups.activations import decode_tensors, encode_tensors
 from plesio.training.groups.memory import SpooledState
 from plesio.training.groups.owner import MergedFragment
 from plesio.training.groups.pipeline import share_by_speed
-from plesio.training.groups.stages import best_cuts
+from plesio.training.groups.stages import best_cuts, build
 from plesio.training.learner.replica import Replica
 from plesio.training.tensors import flat
 from plesio.training.tensors.flat import Layout, state_parts, unpack_state
@@ -93,3 +95,20 @@ def test_parameters_that_share_their_memory_get_a_version_once(monkeypatch: pyte
     replica.set_kind("local")
     replica.advance("delta", Values(torch.ones(8), replica.layout.ranges()), b"", b"")
     assert model[0].weight.tolist() == [[1.0, 1.0]] * 2
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_cut_between_tied_weights_is_refused_also_if_functions_make_the_layers(rank: int) -> None:
+    embedding, ranks = torch.nn.Embedding(4, 4), SimpleNamespace(rank=rank, size=2)
+
+    def head() -> torch.nn.Module:
+        layer = torch.nn.Linear(4, 4)
+        layer.weight = embedding.weight
+        return layer
+
+    def stage(*layers: Any) -> Any:
+        return build(ranks, [lambda: embedding, *layers], None, [2], None)  # type: ignore[arg-type]
+
+    assert len(stage(head, *[lambda: torch.nn.Linear(4, 4)] * 2)) == 2
+    with pytest.raises(UserError, match=r"'0\.weight' and '2\.weight' are the same parameter"):
+        stage(torch.nn.ReLU, head)

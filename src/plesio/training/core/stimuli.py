@@ -50,7 +50,7 @@ class FromLearner(Stimulus, frozen=True):
 
 
 class ReportBase(FromLearner, frozen=True):
-    """A learner reports its base version, after it loaded a state file, and after each reconnection."""
+    """A learner reports its base version. It does so after it has loaded a state file, and after each reconnection."""
 
     base: Version
     incarnation: str = ""  # proves the learner's identity on a new connection

@@ -141,9 +141,9 @@ def further_models(count: int, weights: Mapping[str, Tensor]) -> list[str]:
 
 
 def match_configs(models: Sequence[Any], tensors: Mapping[str, Tensor]) -> list[tuple[Any, str]]:
-    """Return (configuration, the run's `problem_type`) for each model whose own value is None or SINGLE_LABEL.
+    """Return (model.config, the run's `problem_type`) for each model whose `problem_type` is None or SINGLE_LABEL.
 
-    Raises ModelMismatch if a model has the run's labels in another order, or differs in a setting of COMPUTING.
+    Raises ModelMismatch if a model numbers its labels differently from the run, or a setting that matches COMPUTING differs.
     """
     found = []
     for number, model in enumerate(models):

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import bisect
 import copy
+import gc
 import itertools
 import json
 import math
 import os
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -70,7 +72,13 @@ def build(ranks: Ranks | None, model: Any, example: Any, cuts: Sequence[int] | N
     layers: list[Any] = [layer for _, layer in named]
     holders, edges, own = _divide(ranks, len(layers), lambda: _measure(layers, example), cuts, replicas)
     _refuse_tied(named, edges)
-    stage: Any = nn.Sequential(OrderedDict((named[i][0], _made(layers[i], i)) for i in own))
+    older = {id(x): x for x in gc.get_objects() if issubclass(type(x), nn.Parameter)}
+    made = {i: _made(layers[i], i) for i in own}
+    if any(id(x) in older for i in own if made[i] is not layers[i] for x in made[i].parameters()):
+        # A function has used an existing parameter, so another stage may use it, too.
+        every = ((name, made[i] if i in made else _made(x, i)) for i, (name, x) in enumerate(named))
+        _refuse_tied(every, edges, only=older)
+    stage: Any = nn.Sequential(OrderedDict((named[i][0], made[i]) for i in own))
     stage.plesio_stage = StagePlan(holders, stage)
     return stage
 
@@ -133,13 +141,14 @@ def _made(layer: Layer, index: int) -> nn.Module:
         return layer()
 
 
-def _refuse_tied(named: list[tuple[str, Any]], edges: list[int]) -> None:
+def _refuse_tied(named: Iterable[tuple[str, Any]], edges: list[int], only: Container[int] | None = None) -> None:
+    """`only`: the ids of the parameters to check. Other ids can repeat if `named` frees its layers."""
     seen: dict[int, tuple[int, str]] = {}
-    for start, stop in itertools.pairwise(edges):
-        for prefix, layer in named[start:stop]:
-            for name, parameter in layer.named_parameters(prefix) if isinstance(layer, nn.Module) else ():
-                if (first := seen.setdefault(id(parameter), (start, name)))[0] != start:
-                    raise UserError(f"{first[1]!r} and {name!r} are the same parameter; {TIED}")
+    for index, (prefix, layer) in enumerate(named):
+        stage = bisect.bisect(edges, index)
+        for name, x in layer.named_parameters(prefix) if isinstance(layer, nn.Module) else ():
+            if (only is None or id(x) in only) and (first := seen.setdefault(id(x), (stage, name)))[0] != stage:
+                raise UserError(f"{first[1]!r} and {name!r} are the same parameter; {TIED}")
 
 
 def _choose(ranks: Ranks, count: int, measure: Measure, holders: list[list[int]]) -> list[int]:

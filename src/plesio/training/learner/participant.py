@@ -277,7 +277,7 @@ class Participant:
 
     def _version_arrived(self, made: m.VersionMade, value: Any) -> None:
         if made.kind == "state" and value[0].signature() != self.layout.signature():
-            raise ModelMismatch("the run's snapshot has another model than this script; start a new run")
+            raise ModelMismatch("this script's model differs from the model in the run's snapshot; start a new run")
         self.edits.resume()
         action = self.arrivals.on_version(made, value, self.replica.frozen.digest() if made.omitted else "")
         if isinstance(action, RejoinRun):

@@ -44,7 +44,7 @@ def decompress(data: bytes | memoryview, limit_bytes: int = LARGEST_BYTES) -> by
     count = size_bytes // width if width else 0
     rest = view[_HEAD.size + highest_bytes :]
     if not width or len(rest) != size_bytes - count:
-        raise CodecError("a compressed state is damaged: it does not have the size that it names")
+        raise CodecError("a compressed state is damaged: its size does not match its header")
     try:  # max_length: limits the memory that a damaged state can take
         highest = zstd.ZstdDecompressor().decompress(view[_HEAD.size : _HEAD.size + highest_bytes], max_length=count)
     except (zstd.ZstdError, EOFError) as error:

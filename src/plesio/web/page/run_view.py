@@ -61,7 +61,7 @@ def _warnings(run: WatchedRun, status: Status | None) -> list[Html]:
 
 
 def newest_losses(history: RunHistory, summary: Summary) -> tuple[str, str]:
-    """Return the training loss and the held-out loss as texts. An older loss never stands for one that is not finite."""
+    """Return the training and held-out losses as texts. If the newest is not finite, say so; do not show an older one."""
     training = history.nan_learners & (history.live or history.nan_learners)
     held_out = history.nan_held_out and summary["best_version"] is None
     return NOT_FINITE if training else number(summary["train_loss"]), NOT_FINITE if held_out else number(summary["val_loss"])
