@@ -35,6 +35,7 @@ from plesio.pool.address import (
     usable_cores,
     wait_while_ending,
 )
+from plesio.pool.client import reloads
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
 from plesio.pool.client.in_task import connect_task
@@ -85,6 +86,7 @@ def connect(
         raise UserError(f"{url!r} is not the address of a pool; write 'HOST:PORT', or use a keyword: workers= or folder=")
     if not url and context.in_slot() and folder == FOLDER:
         return connect_task()
+    reloads.watch()
     if url and tls:
         watch(tls)
     if not url and (pool := context.pool()) is not None:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from plesio.pool.worker import modules
+from plesio.pool.worker import modules, sources
 
 _forgets: weakref.WeakKeyDictionary[Any, Callable[[], None]] = weakref.WeakKeyDictionary()
 
@@ -20,6 +20,7 @@ def on_reload(owner: Any, forget: Callable[[], None]) -> None:
 
 
 def _forget_all() -> None:
+    sources.seen.clear()
     for reference in _forgets.keyrefs():  # a copy, because another thread may add an owner
         if (owner := reference()) is not None:
             _forgets[owner]()
@@ -34,13 +35,15 @@ class _ReloadFinder:
 
 
 def _before_cell(*_: object) -> None:
+    sources.seen.pop("__main__", None)  # `%run` executes an edited script in its former module
     if "IPython.extensions.autoreload" in sys.modules:  # it replaces the code of functions without `importlib.reload`
         _forget_all()
 
 
 @functools.cache
 def watch() -> None:
-    """From now on, notice `importlib.reload` and IPython's autoreload. Idempotent."""
+    """Record the user's imported modules. From now on, notice `importlib.reload` and IPython's autoreload. Idempotent."""
     sys.meta_path.insert(0, _ReloadFinder())
+    modules.note_imported()
     if (shell := getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()) is not None:
         shell.events.register("pre_run_cell", _before_cell)

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 
 from plesio import permissions
 from plesio.errors import UserError
-from plesio.pool.worker import spawned
+from plesio.pool.worker import sources, spawned
 
 SCRIPT = "plesio_script_"  # a script is imported as a module whose name begins with this text
 INSTALLED = (Path(os.__file__).parent, Path(sys.executable).parent, Path(__file__).parents[2])
@@ -130,8 +130,9 @@ def _not_installed(path: tuple[str, ...]) -> tuple[str, ...]:
 
 def digest_of(module: ModuleType) -> str:
     """Return the digest of a module's file; '' if it has no readable file."""
-    loaded = _loaded.get(module.__name__)
-    return loaded.digest if loaded is not None else file_digest(getattr(module, "__file__", None) or "")
+    if (loaded := _loaded.get(module.__name__)) is not None:
+        return loaded.digest
+    return _digest(source) if (source := sources.read(module.__name__, getattr(module, "__file__", None) or "")) else ""
 
 
 def loaded_names() -> set[str]:
@@ -150,7 +151,7 @@ def helpers_of(module: ModuleType) -> bytes:
     In a worker, only imported helpers count, because the worker would not notice an edit of the others.
     """
     in_worker, package = module.__name__ in _loaded, getattr(module, "__package__", None) or ""
-    own = _loaded[module.__name__].source if in_worker else _read(module.__file__ or "")
+    own = _loaded[module.__name__].source if in_worker else sources.read(module.__name__, module.__file__ or "")
     pending, seen, entries = [package, *imported_names(own, package)], {"", "__main__"}, []
     while pending:
         if (name := pending.pop()) in seen:
@@ -171,7 +172,13 @@ def _find_file(name: str) -> LoadedFile | None:
         path = next(map(str, places(name, user_folders())), None)
     if not isinstance(path, str) or not path.endswith(".py") or is_installed(path) or not os.path.isfile(path):
         return None
-    return LoadedFile(path, _stamp(path), _digest(source := _read(path)), source)
+    return LoadedFile(path, _stamp(path), _digest(source := sources.read(name, path)), source)
+
+
+def note_imported() -> None:
+    """Read the files of the user's modules that this program has imported, before somebody edits them."""
+    for name in tuple(sys.modules):
+        _find_file(name)
 
 
 def _entry(name: str, file: LoadedFile) -> bytes:
@@ -377,13 +384,6 @@ def _stamp(path: str) -> tuple[int, int]:
     except OSError:
         return 0, 0
     return status.st_ctime_ns, status.st_size
-
-
-def _read(path: str) -> bytes:
-    try:
-        return Path(path).read_bytes()
-    except OSError:
-        return b""
 
 
 def file_digest(path: str) -> str:
