@@ -41,6 +41,7 @@ from plesio.processes.launcher import (
     SOCKETS_VARIABLE,
     TERMINATED,
     ProcessSpec,
+    cut_short,
     succeeded,
     terminated,
 )
@@ -150,6 +151,9 @@ def run(job: ProcessJob) -> None:
             Path(job.log + TERMINATED).unlink(missing_ok=True)
         succeeded.set()
     except SystemExit as end:
+        modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(end.__traceback__)]
+        if modules[-1].startswith("plesio.") or "plesio.processes.script_signals" in modules:
+            cut_short.set()
         if end.code in (None, 0):
             succeeded.set()
         elif script and isinstance(end.code, int) and isinstance(cause := end.__context__, Exception):

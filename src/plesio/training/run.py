@@ -396,5 +396,5 @@ def _run_at(address: str, name: str) -> Run:
         from_environment(), os.environ.get("PLESIO_REGION", ""), proof, ticket,
     )  # fmt: skip
     run = Run(settings, first=name in ("learner-0", "pool-0"))
-    share_sigterm(run._on_sigterm, lambda: setattr(run._engine, "exit_requested", True) if run._engine else None)
+    share_sigterm(run._on_sigterm, lambda: run._engine.note_sigterm() if run._engine else None)
     return run

@@ -1,5 +1,5 @@
 # run: plesio run --learners 1 FILE
-# prints: warning: the run was interrupted near the end of an epoch, ...its checkpoint may be missing...
+# prints: warning: the run continues at the end of an epoch, ...that epoch's checkpoint is missing...
 # never: epoch 1 saved
 """The learner is preempted after its last epoch, before the save. Its successor only replays, and so skips that save."""
 

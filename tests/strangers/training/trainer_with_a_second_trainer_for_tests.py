@@ -22,6 +22,7 @@ trainer = Trainer(Model(1, 1), TrainingArguments("out", num_train_epochs=1, repo
 run = attach(trainer)
 trainer.train()
 Trainer(trainer.model, TrainingArguments("test", report_to="none")).evaluate(data)
+assert "local_process_index" in vars(trainer.args.distributed_state)  # training_args.bin must work without plesio
 Path(f"saves-{run.index}").write_text(f"learner {run.index} saves: {trainer.args.should_save}\n")
 until_s = time.monotonic() + 100
 while not Path("saves-1").exists() and time.monotonic() < until_s:  # otherwise the role could move

@@ -378,3 +378,13 @@ def test_a_coordinator_that_was_killed_still_knows_that_a_restarted_learner_saw_
     core.recover(members.state, 1.0)
     effects = core.handle_all(members.state, 1.0, [s.ReportBase("learner-1", 2, Version(1, 1))])[1]
     assert [(x.first, x.saw_less) for x in effects if isinstance(x, e.SetFirst)] == [(True, True)]
+
+
+@pytest.mark.parametrize(("terminated", "stops", "died"), [(True, False, True), (True, True, False), (False, False, False)])
+def test_only_a_lone_preemption_hands_the_role_over_at_once(terminated: bool, stops: bool, died: bool) -> None:
+    members = Members()
+    if stops:  # as at Ctrl-C, which ends all learners
+        members.give(s.Drain())
+    stimuli = [s.Leave("learner-0", 1, terminated=terminated), s.ProcessEnded("learner-0", "x", "left")]
+    effects = core.handle_all(members.state, 1.0, stimuli)[1]
+    assert [x.died for x in effects if isinstance(x, e.SetFirst) and x.first] == [died]

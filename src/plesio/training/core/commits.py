@@ -80,6 +80,11 @@ def commit_when_due(tx: RunTransaction) -> None:
         tx.order(e.TakeSnapshot(durable.merged))
 
 
+def on_drain(tx: RunTransaction, _: s.Drain) -> None:
+    tx.volatile.draining = True
+    commit_now(tx)
+
+
 def commit_now(tx: RunTransaction) -> None:
     """Order a snapshot of the newest version. If only learners hold this version, ask one of them to upload it.
 

@@ -388,7 +388,7 @@ _HANDLERS: dict[type, Callable[[RunTransaction, Any], object]] = {
     s.GossipShared: shared.on_gossip,
     s.Refused: lambda tx, stimulus: tx.refuse(stimulus.who, stimulus.reason),
     s.MessageRefused: repeats.on_refused,
-    s.Drain: lambda tx, _: commits.commit_now(tx),
+    s.Drain: commits.on_drain,
     s.AllEnded: hangs.on_all_ended,
     s.PushTooLarge: plausibility.on_huge_push,
     s.SnapshotUnusable: recovery.on_unusable_snapshot,

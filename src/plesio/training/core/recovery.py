@@ -31,7 +31,7 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
     if successor is not None and successor.live and successor.name != first:
         # After `plesio resume`, the role can move again, until all learners have joined.
         is_new = tx.durable.merged is None or successor.joined >= tx.durable.merged.number  # `>` after a roll-back
-        died = leave.terminated or reason in ("killed", "silent", "replaced")  # its script has not saved the end
+        died = (leave.terminated and not volatile.draining) or reason in ("killed", "silent", "replaced")
         tell_first(tx, successor, died=died and not is_new)
 
 

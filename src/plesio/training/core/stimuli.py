@@ -89,7 +89,8 @@ class Leave(FromLearner, frozen=True):
     """A learner that has sent all its work asks to leave. It waits for the answer, Goodbye, for a limited time.
 
     `epochs`: if the script has ended by itself, for how many data epochs it has trained; else 0.
-    `done`: whether the script has ended by itself, and not because of an error or a signal. `terminated`: it got SIGTERM.
+    `done`: whether the script has ended by itself, and not because of an error or a signal.
+    `terminated`: whether SIGTERM has ended the script before its last line.
     """
 
     epochs: int = 0

@@ -33,6 +33,7 @@ class VolatileRun(msgspec.Struct):
     final_steps: dict[int, int] = {}  # for each part of a stream: the position at which its script has ended
     merged_in: dict[str, Version] = {}  # learner -> the newest version with one of its pushes
     first: str = ""  # the learner that was last told that it is the first one
+    draining: bool = False  # whether the coordinator's command is ending, and so stops its learners
     script_epochs: int = 0  # see SetFirst.epochs
     all_ended: bool = False  # whether every learner's script has ended by itself
     donor: str = ""  # the learner that was asked to upload a state file

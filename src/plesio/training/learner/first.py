@@ -59,13 +59,13 @@ class FirstRole:
         self.epoch = -1  # of this learner's newest step; -1 unless the DataLoader ends that step's loop
         self._first_epochs = 0  # see SetFirst.epochs
         self.on_change: Callable[[bool], None] = lambda saves: None
-        self.is_ending: Callable[[], bool] = lambda: False  # whether this learner has got SIGTERM, as at a run's Ctrl-C
+        self._ending = False  # see `on_sigterm`
         self._saved: set[str] = set()  # the paths that `keep_copy` has handled
         self._copies: Path | None = None  # the folder with its copies, if it has made any
 
     @property
     def held(self) -> bool:
-        return self._told or self.took_over
+        return self._told or (self.took_over and not self._ending)
 
     @property
     def adds_nothing(self) -> bool:
@@ -76,6 +76,12 @@ class FirstRole:
     def saves(self) -> bool:
         """Whether this learner's script must save now. accelerate's main process must agree with this."""
         return self.held and not self.adds_nothing
+
+    def on_sigterm(self) -> None:
+        """Do not take the role from a learner that has got SIGTERM at the same time, because both would save."""
+        self._ending = True
+        if self.took_over:
+            self.on_change(self.saves)
 
     def after_step(self) -> None:
         if self._inherited_at is not None:
@@ -91,7 +97,7 @@ class FirstRole:
 
     def on_arrival(self, message: SetFirst, came_late: bool, restarted: bool) -> None:
         """Take the role if its holder has died. Called on the connection's thread."""
-        if self.is_ending():
+        if self._ending:
             return
         first = _gives_role(message, came_late or restarted)  # `came_late` is not known yet while a learner joins
         if first and (message.died or restarted) and not self._announced:
@@ -137,7 +143,7 @@ class FirstRole:
 
     def check_end(self, last_seen: bool | None) -> None:
         """Warn if a saved model may be missing or wrong. `last_seen`: the last `run.first` that the script has read."""
-        if self.took_over and last_seen is False and not self.is_ending():
+        if self.took_over and last_seen is False and not self._ending:
             logs.warn(TOO_LATE)
         elif self._unsaved_from is not None and (unsaved := self._steps() - self._unsaved_from):
             logs.warn(NOT_SAVED.format(unsaved))

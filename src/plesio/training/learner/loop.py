@@ -44,18 +44,14 @@ class LearnerEngine:
         self._use(Participant(settings, Replica(models, optimizers, evaluate)))
 
     def _use(self, participant: Participant) -> None:
-        self.settings = participant.settings
-        self.participant = participant
+        self.participant, self.settings = participant, participant.settings
         self.data_part = 0, 1  # (index, count): in a group, the part of each batch that this rank gets
-        self.arrivals = self.participant.arrivals
-        self.push_log = self.participant.push_log
+        self.arrivals, self.push_log = participant.arrivals, participant.push_log
         self.replica, self.meter = self.participant.replica, self.participant.meter
-        self.participant.first.is_ending = lambda: self.exit_requested
         self.replica.optimizers.flush = lambda: self._push_gradient(weight=1.0)
         self._loss: float | None = None  # the loss that the script has logged since its last step
         self._in_iteration = False  # whether a filler has got a version after which a further optimizer steps
-        self.epochs_trained = 0  # see Leave.epochs
-        self.finished = False  # whether the user's model is the run's final version
+        self.epochs_trained, self.finished = 0, False  # see Leave.epochs; whether the model is the run's final version
         self.exit_requested, self._warned = launcher.terminated.is_set(), False
 
     def join(self) -> None:
@@ -71,9 +67,13 @@ class LearnerEngine:
     def check_batch(self, batch: Any) -> None:
         """Called with each batch for training. In a group, the ranks compare their first batches."""
 
+    def note_sigterm(self) -> None:
+        self.exit_requested = True
+        self.participant.first.on_sigterm()
+
     def request_exit(self) -> None:
         """End the script at its next call of plesio. A signal handler may call this."""
-        self.exit_requested = True
+        self.note_sigterm()
         self.participant.events.put((SystemExit(0), None))
 
     def leave(self) -> None:
@@ -91,8 +91,8 @@ class LearnerEngine:
                 participant.push_residual()
             last_transfers.wait_for_pushes(participant, LEAVE_S / 2)
             asked, log, done = -1, self.push_log, launcher.succeeded.is_set() and not self.exit_requested
-            request = s.Leave(log.name, log.generation, self.epochs_trained, done, log.position, self.exit_requested)
-            participant.connection.leave(request)
+            cut = self.exit_requested and launcher.cut_short.is_set()
+            participant.connection.leave(s.Leave(log.name, log.generation, self.epochs_trained, done, log.position, cut))
             while asked != (asked := self.arrivals.uploads):
                 participant.handle_until(lambda: participant.may_exit, time.monotonic() + LEAVE_S)
                 if participant.decide("asked to exit", self.exit_requested and not participant.connection.is_uploading()):

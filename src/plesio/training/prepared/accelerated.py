@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from plesio.errors import UserError
@@ -20,10 +21,15 @@ def number_process(index: int, first: bool) -> None:
     state, _number = sys.modules.get("accelerate.state"), 0 if first else max(index, 1)
     if state is not None and state.is_initialized():
         for kind in (state.PartialState, state.AcceleratorState):  # each new TrainingArguments clears their instances
-            kind.process_index = kind.local_process_index = property(lambda _: _number, lambda *_: None)
+            for name in ("process_index", "local_process_index"):
+                setattr(kind, name, property(lambda _: _number, partial(_keep, name)))
         if state.PartialState().num_processes == 1:
             dispatcher = sys.modules["accelerate.data_loader"].DataLoaderDispatcher
             dispatcher.state = property(lambda _: _OnlyProcess(), lambda *_: None)
+
+
+def _keep(name: str, state: Any, value: int) -> None:
+    vars(state)[name] = value  # a Trainer saves its state in training_args.bin, for use without plesio
 
 
 class _OnlyProcess:

@@ -67,8 +67,8 @@ AFTER_END = (
     "train nothing. A checkpoint that the script saves in them has too high an epoch; leave your loop when `run.finished`"
 )
 SKIPS_END = (
-    "the run was interrupted near the end of an epoch, and the first learner has only replayed that epoch. So the script "
-    "may never have run its lines under `if not run.replaying:` for that epoch, and its checkpoint may be missing. "
+    "the run continues at the end of an epoch, and the first learner has only replayed that epoch. If the interruption "
+    "came before the script's save under `if not run.replaying:`, that epoch's checkpoint is missing. "
     "To be sure of the last one, save once more after all epochs, under `if run.first:` alone"
 )
 OVERSHOOTS = (
