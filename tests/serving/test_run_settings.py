@@ -207,3 +207,16 @@ def test_a_follower_also_compares_the_settings_inside_a_wrapper(change: dict[str
     assert match_configs([with_adapter(use_cache=False)], trained) == []
     with pytest.raises(ModelMismatch, match=next(iter(change))):
         match_configs([with_adapter(**change)], trained)
+
+
+def test_a_runs_model_is_built_from_a_replaced_config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    weights = SimpleNamespace(files=lambda: {"config.json": b"of a learner", "model.safetensors": b""})
+    monkeypatch.setattr(loading, "follow_run", lambda _: contextlib.nullcontext(weights))
+
+    def config() -> bytes:
+        with loading._folder(ReplicaSettings(model=str(tmp_path), follow=str(tmp_path))) as folder:
+            return Path(folder, "config.json").read_bytes()
+
+    assert config() == b"of a learner"
+    (tmp_path / "config.json").write_bytes(b"of the user")
+    assert config() == b"of the user"

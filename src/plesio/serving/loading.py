@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 
-from plesio import extras, torch_modules
+from plesio import extras, permissions, torch_modules
 from plesio.batch import work
 from plesio.errors import TlsRefused, UserError
 from plesio.pool.worker.functions import NotImportable
@@ -150,6 +150,8 @@ def _folder(settings: ReplicaSettings) -> Iterator[str]:
             f"{settings.model} has no config.json from the transformers library, so plesio cannot build its model; write a "
             f"class that builds it, and run `plesio serve FILE.py:CLASS --follow {settings.model}`"
         )
+    if (own := Path(settings.model, "config.json")).is_file():  # the user may have replaced the one that a learner sent
+        files = files | {"config.json": permissions.read(own)}
     with tempfile.TemporaryDirectory() as folder:
         for name in ("config.json", "model.safetensors"):
             Path(folder, name).write_bytes(files[name])
