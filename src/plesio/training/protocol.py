@@ -323,7 +323,7 @@ WRONG_MEAN = "If a mean divides by that length"
 NEW_ESTIMATE = "estimates its step size anew"
 SCHEDULE_ANEW = "counts from 0 again, so the learning rate may change too late"
 WRONG_RATE = (
-    "the schedule has run past its end", SCHEDULE_ANEW,
+    "the schedule has run past its end", SCHEDULE_ANEW, "can lower the rate far too early",
     "but the run's was", "but the run had", "with the last learning rate", "the learning rate has ended at", NEW_ESTIMATE,
 )  # fmt: skip
 MAY_SEND: dict[str, tuple[type, ...]] = {

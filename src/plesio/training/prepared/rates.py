@@ -18,7 +18,7 @@ from plesio.training.core.evaluations import NEWEST, RATES
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
-from plesio.training.prepared.restarts import NewestPlateau
+from plesio.training.prepared.restarts import NewestPlateau, PlateauCheck
 from plesio.training.prepared.schedules import parameters_of
 
 GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
@@ -78,7 +78,7 @@ class Plateaus:
     def __init__(self, script: RatedScript) -> None:
         self._script = script
         self._numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # in the order of first use
-        self._count = 0
+        self._count, self._check = 0, PlateauCheck(script.engine)
         self._behind: Counter[int] = Counter()  # scheduler -> how many steps of replayed epochs it lacks
         self._warned = False
         self._own_step = ReduceLROnPlateau.step
@@ -119,6 +119,9 @@ class Plateaus:
         else:
             self._own_step(scheduler, *args, **kwargs)
         if script.between_passes:  # within an epoch, learners do not take equally many steps
+            if number not in self._behind:
+                reduced = before != [float(group["lr"]) for group in scheduler.optimizer.param_groups]
+                self._check.after_step(number, scheduler.last_epoch, reduced=reduced)
             self._exchange(scheduler, number)
         for newest in () if script.replaying or script.between_passes else self._newest:
             newest.after_step(scheduler, before)

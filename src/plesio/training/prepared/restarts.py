@@ -7,6 +7,7 @@ import math
 import operator
 import sys
 import time
+from collections import defaultdict, deque
 from functools import partial
 from numbers import Real
 from typing import Any
@@ -55,6 +56,11 @@ STALE_COPY = (
 TRAINED_COPY = (
     "the script computes with a fixed copy of its {}, such as the reference of DPO, and made it after run.prepare(...). "
     f"One learner was restarted or joined late, so {OTHER_COPY}. Make the copy before run.prepare(...), and start a new run"
+)
+DISAGREE = (
+    "ReduceLROnPlateau has lowered the rate in one learner but not in another, because they give it different losses. A "
+    "learner's mean training loss covers only its own batches, so it is noisy, and can lower the rate far too early. "
+    "Give the scheduler a loss that is the same in all learners, such as the result of `run.evaluate_on(...)`"
 )
 WATCHED_STEPS = 3
 
@@ -143,6 +149,25 @@ class StaleCopies:
             self._copies = []
             if averages:
                 logs.warn(STALE_COPY.format(type(averages[0]).__name__))
+
+
+class PlateauCheck:
+    """Warns once if this learner's ReduceLROnPlateau decides differently from the first learner's. It never waits."""
+
+    def __init__(self, engine: LearnerEngine) -> None:
+        self._engine, self._warned = engine, False
+        self._recent: defaultdict[int, deque[tuple[float, float]]] = defaultdict(partial(deque, maxlen=4))
+
+    def after_step(self, number: int, step: int, *, reduced: bool) -> None:
+        """Call this after a step between epochs. `number`: identifies the scheduler."""
+        participant, name, own = self._engine.participant, f"{NEWEST}reductions {number}", self._recent[number]
+        own.append((float(step), float(reduced)))
+        shared = participant.answers.newest.pop(name, ())
+        of_first = dict(zip(shared[::2], shared[1::2], strict=False))
+        if not self._warned and any(of_first.get(at, decision) != decision for at, decision in own):
+            self._warned = True
+            logs.warn(DISAGREE)
+        self._engine.share(name, sum(own, tuple[float, ...]()) if participant.first.held else ())
 
 
 class NewestPlateau:
