@@ -152,7 +152,7 @@ def test_a_learner_that_the_run_has_removed_is_not_said_to_have_left() -> None:
     board.add_facts([MemberEnded(BOTH[0], 1, "silent", (), ()), MemberEnded(BOTH[1], 1, "left", (), ())], 0.0)
     rows = [board._learner(state, name, 0.0) for name in BOTH]
     assert [line for _, line in Waiting().printed(10.0, *rows, prepared=BOTH)] == [
-        "the run has removed learner-0 after a fault; waiting for the script to join again or to end",
+        "the run has removed learner-0 after a fault; waiting for the script to join again or to end; if it hangs, kill it",
         "learner-1 has left the run; waiting for the end of the script",
     ]
     state.durable.members[BOTH[0]].generation = 2  # it has joined again, and then left

@@ -27,7 +27,7 @@ STATES = {  # state in which a learner takes no steps -> (what to print, after h
     "between epochs": ("{names} {have} ended an epoch, and not begun the next one for {for_s:.0f} s", 10.0),
 }
 LEFT = "{names} {have} left the run; waiting for the end of the script"
-REMOVED = "the run has removed {names} after a fault; waiting for the script to join again or to end"
+REMOVED = "the run has removed {names} after a fault; waiting for the script to join again or to end; if it hangs, kill it"
 JOURNAL = "the run's coordinator has been waiting for its journal for over {for_s:.0f} s; check its database or its disk"
 COMPILES = "this can take long on a busy machine, or in the first run after an installation, which compiles its codec"
 LEFT_OUT = (
