@@ -185,12 +185,12 @@ def test_a_late_learner_of_lightning_finds_its_place_in_epochs_that_differ(loade
 def test_early_stopping_counts_no_epoch_twice(own_epoch: int, wait_count: int, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("PLESIO_RUN_DIR", str(tmp_path))
     for is_first, epoch in ((True, 5), (False, own_epoch)):
-        run = Mock(first=is_first, replaying=not is_first, script=Mock(own_steps=0))
+        run = Mock(first=is_first, script=Mock(own_steps=0, replaying=not is_first))
         run.script.engine.arrivals.spec.started_unix_s = 0.0
         stopping = SimpleNamespace(state_key="loss", wait_count=2 * is_first, best_score=torch.ones(()))
         trainer = Mock(current_epoch=epoch, early_stopping_callbacks=[stopping])
         trainer.callbacks = trainer.checkpoint_callbacks = trainer.loggers = trainer.lr_scheduler_configs = []
-        callbacks, run.replaying = SharedCallbacks(run, trainer), False
+        callbacks, run.script.replaying = SharedCallbacks(run, trainer), False
         callbacks.begin_batch(first_of_epoch=True)
     assert stopping.wait_count == wait_count
 

@@ -531,8 +531,14 @@ def test_a_schedule_runs_although_the_holders_of_its_lock_change_often(client: C
 def test_a_schedule_goes_on_after_its_lock_is_released(client: Client) -> None:
     with client.lock("setup"):
         schedule = client.schedule(abs, 1, every_s=0.05)
-    first = schedule.latest
-    wait_for(lambda: schedule.latest is not first, "a further task", WAIT_S)
+
+    def await_next_task() -> None:
+        if (last := schedule.latest) is not None:
+            last.cancel()  # this pool has no worker, and a schedule waits for its newest task
+        wait_for(lambda: schedule.latest is not last, "a further task", WAIT_S)
+
+    await_next_task()
+    await_next_task()  # the first one may have been due before the release
     schedule.stop()
     schedule.wait()
 

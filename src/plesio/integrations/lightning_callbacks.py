@@ -130,7 +130,7 @@ class SharedCallbacks:
         self._checkpoints = [x for x in trainer.checkpoint_callbacks if hasattr(x, "best_k_models")]
         self._loggers = [x for x in trainer.loggers if any(kind.__name__ in FOLDER_LOGGERS for kind in type(x).__mro__)]
         self._initial = _states(self._checkpoints, CHECKPOINT_FIELDS)
-        self._replays = run.replaying
+        self._replays = self._script.replaying
         self._epoch = 0  # the epoch of this learner's newest batch
         self._schedule_starts: list[float] | None = []  # see `_check_schedules`; None after its warning
         self.saves = False
