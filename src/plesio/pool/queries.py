@@ -229,9 +229,9 @@ def _is_reserved(tags: Iterable[tuple[str, float]]) -> bool:
 
 
 def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
-    """Return the requirements of tasks that hang or that no worker can start, each with a message for the user.
+    """Return a key and a message for each reason why tasks hang or cannot start. The key is usually their requirements.
 
-    `client`: a client's number, or ''. The answer then also has the paused queues, and the locks that may delay its tasks.
+    `client`: a client's number, or ''. With a number, add paused queues, and why this client waits, such as for a lock.
     """
     required = {ready.requires for ready in state.durable.tasks.ready_queues.values()}
     stall = explain_stall(state.volatile)

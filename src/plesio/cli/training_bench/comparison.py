@@ -103,7 +103,7 @@ def save(cells: list[Cell], conditions: Conditions, what: str, out: Path | None)
 
 def describe(conditions: Conditions, size: int, model_size: int | None) -> str:
     """Describe the conditions of a comparison. `size`: how many parameters the model has."""
-    scaled = f"; links are slower, as if it had {model_size / 1e6:g}M parameters" if model_size else ""
+    scaled = f"; link rates are scaled as if the model had {model_size / 1e6:g}M parameters" if model_size else ""
     return (
         f"{conditions.learners} learners train {WORKLOADS[conditions.task].what} with {size / 1e6:.2f}M parameters{scaled}; "
         f"a step takes at least {conditions.step_s:g} s; links have a burst of {BURST} and a queue of {QUEUE}"

@@ -23,7 +23,7 @@ NOTICE_S = 30.0  # a waiting trainer says this often what it waits for
 
 @dataclass
 class PromptGroup:
-    """The rollouts of one prompt, until they are scored and all earlier groups are, too."""
+    """The rollouts of one prompt. The dispatcher keeps them until this group and all earlier groups are scored."""
 
     prompt: list[int]
     lengths: list[int]  # the most tokens that each sample can have; the real numbers once they are known

@@ -136,7 +136,7 @@ def note_unacked(count: int) -> None:
 
 def note_dropped(id: int) -> None:
     """Warn once that the program can no longer ack a message."""
-    text = f"the program has dropped message {name_of(id)} without an ack or nack, and the client still holds it"
+    text = f"the program has dropped message {name_of(id)} without an ack or nack, so no other consumer can get it for now"
     _say_once("dropped", f"{text}; write `with queue.get() as value:`, which also nacks after an exception")
 
 

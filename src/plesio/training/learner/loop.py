@@ -104,9 +104,9 @@ class LearnerEngine:
     ) -> UnitId | None:
         """Take the next unit of `dataset`. If no unit is free, wait for one; with wait=False, return None.
 
-        Also returns None when the run is over, or when the learner's base contains all units of the data epochs up to
-        `until_epoch`. `steps`: how many optimizer steps the user's loop takes in one unit.
-        It also returns None if a version waits for a filler; see `WeightEdits.held`.
+        Also return None if the run is over, if the learner's base version was trained on all epochs up to `until_epoch`,
+        or if the script must first step on a filler batch (see `WeightEdits.held`).
+        `steps`: how many optimizer steps the user's loop takes in one unit.
         """
         participant, units = self.participant, self.participant.units
         spent_s = self.meter.enter()

@@ -88,8 +88,8 @@ def incident(event: Event) -> str:
         cause = f"an optimizer of {event['name']} has a momentum of {event['momentum']:.4g}"
         if event["averaging"]:
             return (
-                f"{cause}, so the run averages the learners' models without outer momentum; both together can make the "
-                "training unstable; you need not change anything"
+                f"{cause}, so the run averages the learners' models without outer momentum; the two momentums together "
+                "could make the training unstable; you need not change anything"
             )
         return (
             f"{cause}; together with this strategy's fixed outer momentum, it can make the training unstable; compare "
