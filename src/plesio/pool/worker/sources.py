@@ -4,19 +4,49 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
 
-seen: dict[str, tuple[object, str, bytes]] = {}  # by name: a module, its file, and that file's content
+
+class SeenFile(NamedTuple):
+    """A module and its file's content. `definitions`: the module's functions and classes when the file was read."""
+
+    module: object
+    path: str
+    source: bytes
+    definitions: dict[str, object]
+
+
+seen: dict[str, SeenFile] = {}  # by the module's name
 
 
 def read(name: str, path: str) -> bytes:
-    """Return the content of a module's file at the first call since its import; b'' if the file cannot be read."""
+    """Return the content of a module's file at the first call since its execution; b'' if the file cannot be read."""
     module = sys.modules.get(name)
-    if (known := seen.get(name)) is not None and known[0] is module and known[1] == path:
-        return known[2]
+    known, definitions = seen.get(name), _definitions(module, name, path)
+    if known is not None and known.module is module and known.path == path:
+        replaced = [key for key, value in definitions.items() if known.definitions.setdefault(key, value) is not value]
+        if not replaced:  # otherwise the module was executed again, as by a debugger's restart
+            return known.source
     try:
         source = Path(path).read_bytes()
     except OSError:
         return b""
-    if module is not None:
-        seen[name] = module, path, source
+    if module is not None and type(module).__name__ != "_LazyModule":  # a lazy module has not read its file yet
+        seen[name] = SeenFile(module, path, source, definitions)
     return source
+
+
+def _definitions(module: object, name: str, path: str) -> dict[str, object]:
+    """Return the functions and classes that this module has defined under their own names. Loads no lazy module."""
+
+    def is_own(key: str, value: Any) -> bool:
+        if type(value) is FunctionType:
+            value = value.__dict__.get("__wrapped__", value)
+            return type(value) is FunctionType and (value.__code__.co_name, value.__code__.co_filename) == (key, path)
+        if not issubclass(type(value), type):
+            return False
+        return (type.__getattribute__(value, "__name__"), vars(value).get("__module__")) == (key, name)
+
+    names = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+    return {key: value for key, value in list(names.items()) if is_own(key, value)}
