@@ -26,6 +26,7 @@ from plesio import permissions
 from plesio.cli.options import writing_to
 from plesio.errors import UserError
 from plesio.training.reports.files import replace
+from plesio.wire.token_file import hide_from_git
 
 BACKDATED = datetime.timedelta(hours=1)  # a certificate is valid from an hour before its creation: some clocks are slow
 SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9.:_-]{0,62}")
@@ -178,6 +179,7 @@ def _write(folder: Path, stem: str, certificate: x509.Certificate, key: Key) -> 
         descriptor = os.open(folder / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
+    hide_from_git(folder / _names(stem)[1])
 
 
 def _advice(folder: Path, hosts: list[str], nodes: list[str], days: int) -> list[str]:

@@ -6,17 +6,21 @@ A token never appears in arguments, logs or the journal.
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import os
 import re
 import secrets
 import stat
+import sys
 from pathlib import Path
 
 from plesio import permissions
 from plesio.errors import UserError
 
 MIN_CHARACTERS = 16
-GITIGNORE = "# plesio's secrets\n/token\n/*-token\n/page-key\n/api-key\n/store\n!/store/\n/journal.db*\n"
+GITIGNORE = (
+    "# plesio's secrets\n/token\n/*-token\n!/*-token/\n/*-key.pem\n/page-key\n/api-key\n/store\n!/store/\n/journal.db*\n"
+)
 
 
 def read_or_create(path: Path) -> str:
@@ -34,7 +38,7 @@ def read_or_create(path: Path) -> str:
     except OSError as error:
         path.unlink()  # an empty file would make the next start fail, too
         raise UserError(f"cannot write the token file {path}: {error.strerror}; free some space on its disk") from error
-    _hide_from_git(path)
+    hide_from_git(path)
     return token
 
 
@@ -46,15 +50,20 @@ def write(path: Path, token: str) -> None:
     with os.fdopen(descriptor, "w") as file:
         file.write(token + "\n")
     temporary.replace(path)
-    _hide_from_git(path)
+    hide_from_git(path)
 
 
-def _hide_from_git(path: Path) -> None:
-    """In a repository, give the token's folder a .gitignore if it has none. Otherwise `git add .` would add the secrets."""
+def hide_from_git(path: Path) -> None:
+    """In a repository, give a secret's folder a .gitignore. If it has one that does not list the secret, tell the user."""
+    rules = path.with_name(".gitignore")
     with contextlib.suppress(OSError):
-        if any((folder / ".git").exists() for folder in path.resolve().parents):
-            with path.with_name(".gitignore").open("xb") as file:
-                file.write(os.fsencode(GITIGNORE + "/" + re.sub(r"[^\w.-]", "?", path.name) + "\n"))
+        if not any((folder / ".git").exists() for folder in path.resolve().parents):
+            return
+        with contextlib.suppress(FileExistsError), rules.open("xb") as file:
+            file.write(os.fsencode(GITIGNORE + "/" + re.sub(r"[^\w.-]", "?", path.name) + "\n"))
+        lines = rules.read_text(errors="replace").splitlines() if rules.is_file() else []
+        if not any(fnmatch.fnmatchcase(path.name, line.strip().removeprefix("/")) for line in lines):
+            print(f"plesio: {path} is secret, but `git add` may add it; list it in {rules}", file=sys.stderr)
 
 
 def read_again(path: str, refused: str) -> tuple[str, str]:

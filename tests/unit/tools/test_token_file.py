@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import stat
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -56,3 +57,21 @@ def test_git_adds_no_new_token_and_the_users_rules_stay(tmp_path: Path) -> None:
     added = subprocess.run(["git", "-C", tmp_path, "ls-files", "-o", "--exclude-standard"], capture_output=True, timeout=60)
     assert added.stdout.decode().split() == ["keys/.gitignore", "own/.gitignore", "pool/.gitignore", "pool/report.html"]
     assert (tmp_path / "own/.gitignore").read_text() == "mine\n"
+
+
+def test_a_token_that_git_may_add_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / ".git").mkdir()
+    (tmp_path / ".gitignore").write_text("*.secret\n")
+    tokens.read_or_create(tmp_path / "a.secret")
+    assert not capsys.readouterr().err
+    tokens.read_or_create(tmp_path / "token")
+    assert "token is secret, but `git add` may add it" in capsys.readouterr().err
+
+
+def test_git_adds_certificates_without_their_keys(tmp_path: Path) -> None:
+    subprocess.run(["git", "init", "-q", tmp_path], check=True, timeout=60)
+    subprocess.run([sys.executable, "-m", "plesio", "cert", tmp_path, "--host", "a"], check=True, timeout=120)
+    (tmp_path / "next-token").mkdir()
+    (tmp_path / "next-token/config").touch()
+    added = subprocess.run(["git", "-C", tmp_path, "ls-files", "-o", "--exclude-standard"], capture_output=True, timeout=60)
+    assert added.stdout.decode().split() == [".gitignore", "a.pem", "ca.pem", "next-token/config", "node.pem"]
