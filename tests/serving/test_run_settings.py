@@ -218,5 +218,8 @@ def test_a_runs_model_is_built_from_a_replaced_config(tmp_path: Path, monkeypatc
             return Path(folder, "config.json").read_bytes()
 
     assert config() == b"of a learner"
-    (tmp_path / "config.json").write_bytes(b"of the user")
-    assert config() == b"of the user"
+    (tmp_path / "config.json").write_bytes(b'"of the user"')
+    assert config() == b'"of the user"'
+    (tmp_path / "config.json").write_text('{"attn_implementation": "someone/kernel"}')
+    with pytest.raises(UserError, match="may name code"):
+        config()

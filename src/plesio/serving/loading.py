@@ -17,7 +17,7 @@ import torch
 
 from plesio import extras, permissions, torch_modules
 from plesio.batch import work
-from plesio.errors import TlsRefused, UserError
+from plesio.errors import CodecError, TlsRefused, UserError
 from plesio.pool.worker.functions import NotImportable
 from plesio.serving.engines.base import Engine
 from plesio.serving.engines.prompts import Vocabulary
@@ -25,6 +25,7 @@ from plesio.serving.engines.records import RecordEngine
 from plesio.serving.messages import ReplicaSettings
 from plesio.serving.shrinking import plain_values
 from plesio.serving.sources import is_code
+from plesio.training.config_checks import check_config
 from plesio.training.followers.follower import Follower, follow
 
 HEADS = ("classifier.", "score.")  # the weights with which models of transformers classify
@@ -152,6 +153,10 @@ def _folder(settings: ReplicaSettings) -> Iterator[str]:
         )
     if (own := Path(settings.model, "config.json")).is_file():  # the user may have replaced the one that a learner sent
         files = files | {"config.json": permissions.read(own)}
+        try:
+            check_config(own.name, files["config.json"])  # somebody else may have made the run's folder
+        except CodecError as error:
+            raise UserError(f"cannot use {own}: {error}") from None
     with tempfile.TemporaryDirectory() as folder:
         for name in ("config.json", "model.safetensors"):
             Path(folder, name).write_bytes(files[name])

@@ -112,3 +112,5 @@ def test_a_cut_between_tied_weights_is_refused_also_if_functions_make_the_layers
     assert len(stage(head, *[lambda: torch.nn.Linear(4, 4)] * 2)) == 2
     with pytest.raises(UserError, match=r"'0\.weight' and '2\.weight' are the same parameter"):
         stage(torch.nn.ReLU, head)
+    embedding.requires_grad_(False)
+    assert len(stage(torch.nn.ReLU, head, torch.nn.ReLU)) == 2, "copies of a frozen parameter stay equal"

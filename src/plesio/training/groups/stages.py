@@ -72,10 +72,10 @@ def build(ranks: Ranks | None, model: Any, example: Any, cuts: Sequence[int] | N
     layers: list[Any] = [layer for _, layer in named]
     holders, edges, own = _divide(ranks, len(layers), lambda: _measure(layers, example), cuts, replicas)
     _refuse_tied(named, edges)
-    older = {id(x): x for x in gc.get_objects() if issubclass(type(x), nn.Parameter)}
+    older = {id(x): x for x in gc.get_objects() if issubclass(type(x), nn.Parameter) and x.requires_grad}
     made = {i: _made(layers[i], i) for i in own}
     if any(id(x) in older for i in own if made[i] is not layers[i] for x in made[i].parameters()):
-        # A function has used an existing parameter, so another stage may use it, too.
+        # A function has used an existing trained parameter, so another stage may use it, too.
         every = ((name, made[i] if i in made else _made(x, i)) for i, (name, x) in enumerate(named))
         _refuse_tied(every, edges, only=older)
     stage: Any = nn.Sequential(OrderedDict((named[i][0], made[i]) for i in own))
