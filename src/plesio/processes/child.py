@@ -12,6 +12,7 @@ import contextlib
 import ctypes
 import importlib
 import json
+import math
 import multiprocessing
 import os
 import pkgutil
@@ -151,8 +152,7 @@ def run(job: ProcessJob) -> None:
             Path(job.log + TERMINATED).unlink(missing_ok=True)
         succeeded.set()
     except SystemExit as end:
-        modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(end.__traceback__)]
-        if modules[-1].startswith("plesio.") or "plesio.processes.script_signals" in modules:
+        if _is_early(end):
             cut_short.set()
         if end.code in (None, 0):
             succeeded.set()
@@ -170,6 +170,21 @@ def run(job: ProcessJob) -> None:
         _write_error(job.log + ".error", error, trace)  # the file must exist before the log contains the traceback
         _report(error.with_traceback(trace))
         raise SystemExit(1) from None
+
+
+def _is_early(end: SystemExit) -> bool:
+    """Return whether plesio or a handler of SIGTERM has raised this exit, or whether it skips lines of the user's code."""
+    trace, module = end.__traceback__, ""
+    while trace is not None:
+        code, module = trace.tb_frame.f_code, str(trace.tb_frame.f_globals.get("__name__"))
+        if module == "plesio.processes.script_signals":
+            return True
+        if code.co_filename != __file__ and not module.startswith("plesio.") and "-packages" not in code.co_filename:
+            positions = list(code.co_positions())
+            if max(line or 0 for line, *_ in positions) > (positions[trace.tb_lasti // 2][1] or math.inf):
+                return True
+        trace = trace.tb_next
+    return module.startswith("plesio.")
 
 
 def _report(error: Exception) -> None:

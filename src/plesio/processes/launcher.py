@@ -26,7 +26,7 @@ STOP_SIGNAL = signal.SIGUSR2
 TERMINATED = ".terminated"  # a learner that has got SIGTERM leaves a file with this suffix beside its log
 UNKILLABLE_S = 10.0  # a process that outlives SIGKILL for this long counts as ended; it waits for a disk or a driver
 succeeded = threading.Event()  # in a started process: set when its program has ended with exit code 0, for atexit functions
-cut_short = threading.Event()  # in a learner: set when plesio or a handler of SIGTERM has ended the script with SystemExit
+cut_short = threading.Event()  # in a learner: set when SystemExit has ended the script before its last line
 terminated = threading.Event()  # in a learner: set when the script's own handler has got SIGTERM
 
 

@@ -387,4 +387,4 @@ def test_only_a_lone_preemption_hands_the_role_over_at_once(terminated: bool, st
         members.give(s.Drain())
     stimuli = [s.Leave("learner-0", 1, terminated=terminated), s.ProcessEnded("learner-0", "x", "left")]
     effects = core.handle_all(members.state, 1.0, stimuli)[1]
-    assert [x.died for x in effects if isinstance(x, e.SetFirst) and x.first] == [died]
+    assert [(x.died, x.terminated) for x in effects if isinstance(x, e.SetFirst) and x.first] == [(died, terminated)]

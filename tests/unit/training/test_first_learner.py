@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 import torch
 
 from plesio.cli.script_output import FirstLearnerOutput
+from plesio.processes.child import _is_early
 from plesio.processes.launcher import succeeded
 from plesio.training.core.effects import SetFirst
 from plesio.training.learner.first import TOO_LATE, FirstRole
@@ -25,6 +27,14 @@ def test_a_busy_script_gets_the_role_only_from_a_learner_that_has_died(died: boo
     assert role.held == died
     role.on_handled(message, came_late=False)
     assert role.held
+
+
+@pytest.mark.parametrize("terminated", [True, False])
+def test_a_successors_handler_of_sigterm_saves_unless_the_former_learners_handler_has(terminated: bool) -> None:
+    role = FirstRole("learner-1")
+    role.on_arrival(SetFirst("learner-1", 1, True, died=True, terminated=terminated), came_late=False, restarted=False)
+    role.on_sigterm()
+    assert role.saves != terminated
 
 
 def test_the_successor_of_an_ended_script_saves_only_after_a_further_step() -> None:
@@ -144,3 +154,18 @@ def test_a_queue_is_reported_but_no_statistics(capsys: pytest.CaptureFixture[str
     warn_of_queues(after, before)
     [line] = capsys.readouterr().err.splitlines()
     assert "'queue'" in line and "persistent=False" in line
+
+
+@pytest.mark.parametrize(
+    ("script", "early"),
+    [
+        ("def main():\n    pass\nif True:\n    sys.exit(\n        main(),\n    )", False),
+        ("def main():\n    sys.exit(0)\nmain()", False),
+        ("def validate():\n    sys.exit(0)\nvalidate()\nsave()", True),
+        ("def main():\n    sys.exit(0)\n    save()\nmain()", True),
+    ],
+)
+def test_an_exit_is_early_if_it_skips_lines_of_the_script(script: str, early: bool) -> None:
+    with pytest.raises(SystemExit) as end:
+        exec(script, {"sys": sys})
+    assert _is_early(end.value.with_traceback(end.tb.tb_next)) == early

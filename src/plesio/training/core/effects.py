@@ -38,12 +38,14 @@ class SetFirst(ToLearner, frozen=True):
     `epochs`: the first learner's script has ended by itself after this many data epochs; 0 if it has not.
     `died`: the former first learner has died, so files of its script may be missing.
     `saw_less`: a former first learner's script has ended by itself, and that learner had joined before this one.
+    `terminated`: whether it has died of SIGTERM, so that its script's handler may have saved.
     """
 
     first: bool
     epochs: int = 0
     died: bool = False
     saw_less: bool = False
+    terminated: bool = False
 
 
 class RefuseJoin(Effect, frozen=True):

@@ -32,10 +32,10 @@ def end_member(tx: RunTransaction, member: Member, reason: str) -> None:
         # After `plesio resume`, the role can move again, until all learners have joined.
         is_new = tx.durable.merged is None or successor.joined >= tx.durable.merged.number  # `>` after a roll-back
         died = (leave.terminated and not volatile.draining) or reason in ("killed", "silent", "replaced")
-        tell_first(tx, successor, died=died and not is_new)
+        tell_first(tx, successor, died=died and not is_new, terminated=leave.terminated)
 
 
-def tell_first(tx: RunTransaction, member: Member, died: bool = False) -> None:
+def tell_first(tx: RunTransaction, member: Member, died: bool = False, terminated: bool = False) -> None:
     """Tell a learner whether it saves for the run, and whether the first learner's script has ended."""
     first = member.name == tx.durable.first
     if first and tx.volatile.first != member.name:
@@ -45,7 +45,7 @@ def tell_first(tx: RunTransaction, member: Member, died: bool = False) -> None:
     elif not first and tx.volatile.first == member.name:
         tx.volatile.first = ""
     saw_less = tx.durable.first_joined is not None and member.joined > tx.durable.first_joined
-    tx.order(e.SetFirst(member.name, member.generation, first, tx.volatile.script_epochs, died, saw_less))
+    tx.order(e.SetFirst(member.name, member.generation, first, tx.volatile.script_epochs, died, saw_less, terminated))
 
 
 def tell_new_first(tx: RunTransaction) -> None:

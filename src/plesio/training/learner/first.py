@@ -59,13 +59,13 @@ class FirstRole:
         self.epoch = -1  # of this learner's newest step; -1 unless the DataLoader ends that step's loop
         self._first_epochs = 0  # see SetFirst.epochs
         self.on_change: Callable[[bool], None] = lambda saves: None
-        self._ending = False  # see `on_sigterm`
+        self._ending = self._former_terminated = False  # whether this learner, or the last holder, has got SIGTERM
         self._saved: set[str] = set()  # the paths that `keep_copy` has handled
         self._copies: Path | None = None  # the folder with its copies, if it has made any
 
     @property
     def held(self) -> bool:
-        return self._told or (self.took_over and not self._ending)
+        return self._told or (self.took_over and not (self._ending and self._former_terminated))
 
     @property
     def adds_nothing(self) -> bool:
@@ -105,6 +105,7 @@ class FirstRole:
             print(f"plesio: {reason}{self._name} {TAKES_OVER}", file=sys.stderr, flush=True)
         self._announced = first and (message.died or restarted or self._announced)
         if first and message.died:
+            self._former_terminated = message.terminated
             self.on_change(True)
         self.took_over = first and (message.died or self.took_over)
 
