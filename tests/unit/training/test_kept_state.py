@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -66,6 +67,31 @@ def test_a_restarted_learner_continues_with_the_saved_state_and_its_replay_does_
     train(again, 4, state, ema)
     assert (state["step"], ema.bias.item(), state["epochs"]) == (39, 39, [0, 1, 2, 3])
     assert "a copy of its Linear" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("who", ["a restarted learner", "the next first learner"])
+def test_deleted_entries_stay_deleted(who: str) -> None:
+    dealer, first_state, state = Dealer(), new_state() | {"todo": 1}, new_state() | {"todo": 1, "added by an edit": 2}
+    first, survivor = started(dealer), started(Dealer(), name="learner-1")
+    first.script.kept.register([first_state])
+    del first_state["todo"]
+    train(first, 2, first_state)
+    if who == "a restarted learner":
+        started(dealer, base=3).script.kept.register([state])
+    else:
+        survivor.script.kept.register([state])
+        survivor.script.engine.participant.first.on_arrival(SetFirst("learner-1", 1, True, died=True), False, False)
+        survivor.script.kept.follow_role()
+    assert state.keys() == {*new_state(), "added by an edit"} and state["step"] > 0
+
+
+def test_a_restored_counter_does_not_add_its_counts() -> None:
+    dealer = Dealer()
+    for base in (0, 3):
+        (learner := started(dealer, base)).script.kept.register([counts := Counter(step=1)])
+        if not base:
+            train(learner, 2, new_state())
+    assert counts == {"step": 1}
 
 
 @pytest.mark.parametrize("saver", [{"name": "learner-1"}, {"began_s": 2.0}], ids=["another learner", "another run"])

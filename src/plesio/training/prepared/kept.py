@@ -51,6 +51,7 @@ class KeptObject:
     value: Any  # a dict, or an object with `state_dict` and `load_state_dict`
     path: Path
     of_run: frozenset[str] = frozenset()  # a module's entries that belong to the run's models, as in ema_pytorch's EMA
+    keys: list[Any] = field(default_factory=list)  # a dict's keys when the script registered it
     saved_s: float = 0.0  # when the last save ended
     took_s: float = 0.0
     warned: frozenset[str] = frozenset()  # the problems that the user knows of
@@ -105,7 +106,7 @@ class KeptState:
         of_models = {p.data_ptr() for p in script.engine.replica.parameters if p.numel()}
         for found in (x for x in objects if not self._follows_run(unwrap(x))):
             path = Path(os.environ["PLESIO_RUN_DIR"], "script-state", f"{run}-{len(self._objects)}")
-            kept = KeptObject(found, path, self._entries_of_run(found))
+            kept = KeptObject(found, path, self._entries_of_run(found), list(found) if isinstance(found, dict) else [])
             addresses = {tensor.data_ptr() for tensor in _tensors_in(kept.state())}
             if addresses & of_models:
                 raise UserError(
@@ -198,7 +199,7 @@ class KeptState:
     def _encode(self, kept: KeptObject) -> Tensor:
         steps = self._script.engine.arrivals.steps
         try:
-            return to_tensor([steps, type(kept.value).__name__, kept.state(), *kept.originals])
+            return to_tensor([steps, type(kept.value).__name__, kept.state(), *kept.originals, kept.keys])
         except CannotSend as error:
             raise UserError(f"plesio cannot save the state of the script's {type(kept.value).__name__}: {error}") from error
 
@@ -242,7 +243,10 @@ class KeptState:
                 f"the run has saved a {kind} where the script now registers a {type(kept.value).__name__}; register the "
                 f"objects in the same order as before, or delete {kept.path.parent} to discard all their saved states"
             )
+        keys = paths.pop() if paths and isinstance(paths[-1], list) else []  # older files have none
         kept.originals = {path: kept.originals[path] for path in paths if path in kept.originals}
+        for key in set(kept.keys).intersection(kept.value if kept.keys else ()).difference(keys):
+            state.setdefault(key, kept.value[key])  # the user has added this entry to the script since that save
         return int(steps), state
 
 
@@ -251,6 +255,7 @@ def _load(kept: KeptObject, state: Any) -> None:
         devices = {key: x.device for key, x in found.items() if isinstance(x, Tensor)}
         targets = {path: x for path, x in _mutable_parts(found) if kept.loaded.get(path) is x} | kept.originals
         state = {key: _written_into(targets, f"/{key!r}", x) for key, x in state.items()}
+        found.clear()
         found.update({k: x.to(devices.get(k, "cpu")) if isinstance(x, Tensor) else x for k, x in state.items()})
     elif not kept.of_run:
         found.load_state_dict(state)
@@ -314,6 +319,8 @@ def _merged(own: Any, saved: Any, digests: Any) -> Any:
     if not all(isinstance(x, dict) for x in (own, saved, digests)):
         return saved if _digests(own) == digests else own
     merged = copy.copy(own)  # keeps the class, such as defaultdict, and the versions that torch notes in a state
+    for key in (x for x in own if x not in saved and _digests(own[x]) == digests.get(x)):
+        del merged[key]  # the former first learner has deleted the entry
     for key, x in saved.items():
         if key in own or key not in digests:  # else this learner has deleted the entry
             merged[key] = _merged(own[key], x, digests.get(key)) if key in own else x
