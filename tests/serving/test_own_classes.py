@@ -63,6 +63,11 @@ def mapped(name: str, id: object) -> Any:
     return work.check(name, False, "jsonl", [str(id)])
 
 
+def test_a_web_app_is_refused_as_such() -> None:
+    with pytest.raises(UserError, match="is a web app"):
+        loading.load(ReplicaSettings(model="fastapi:FastAPI"))
+
+
 @pytest.mark.filterwarnings("error", "ignore::ResourceWarning")  # the garbage of earlier tests can cause these
 @pytest.mark.parametrize("setup", [coroutine, generator, async_generator, lambda self: coroutine(self)])
 def test_a_setup_whose_body_would_not_run_is_refused(setup: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -95,6 +95,8 @@ def _load_code(settings: ReplicaSettings) -> LoadedModel:
     methods += [model if inspect.isroutine(model) else model.__call__] if callable(model) else []
     if not methods:
         raise UserError(f"{settings.model} has none of the methods batch(records), __call__(record) and stream(record)")
+    if hasattr(model, "add_route"):
+        raise UserError(f"{settings.model} is a web app, but `plesio serve` has its own; give it a function or a class")
     if any(inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method) for method in methods):
         raise UserError(f"{settings.model} uses `async def`; write ordinary functions, which may call asyncio.run")
     named = torch_modules.attributes(model)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import functools
+import inspect
 import sys
 from collections.abc import Callable, Mapping
 from numbers import Real
@@ -14,11 +16,11 @@ from msgspec.structs import replace
 
 from plesio import permissions
 from plesio.errors import UserError
-from plesio.pool.client import reloads
+from plesio.pool.client import notices, reloads
 from plesio.pool.client.arguments import refuse_task_option
 from plesio.pool.core.options import BACKOFF_S, DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe, check_type
 from plesio.pool.exceptions import class_names
-from plesio.pool.worker import command_line, modules
+from plesio.pool.worker import command_line, modules, sources
 
 ExceptionClasses = type[BaseException] | tuple[type[BaseException], ...]
 F = TypeVar("F", bound=Callable[..., Any])
@@ -171,11 +173,35 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
     if not file.endswith(".py") or modules.is_installed(file):
         return f"{name}:{path}", "", b""
     reloads.watch()
+    if module == "__main__" or hasattr(function, "__wrapped__"):
+        _check_definition(function, path, sources.read(module, file))
     return f"{name}:{path}", modules.digest_of(sys.modules[module]), modules.helpers_of(sys.modules[module])
 
 
 modules.on_unload.append(_identify.cache_clear)
 reloads.on_reload(_identify, _identify.cache_clear)
+
+
+def _check_definition(function: Any, name: str, source: bytes) -> None:
+    """Refuse a function that is defined under the main guard. Warn of a wrapper that an import would not create."""
+    try:
+        statements = ast.parse(source).body
+    except (SyntaxError, ValueError):  # the file was edited, which the worker reports
+        return
+    guards = [x for x in statements if isinstance(x, ast.If) and ast.unparse(x.test) == "__name__ == '__main__'"]
+    guarded = {node for guard in guards for x in guard.body for node in ast.walk(x)}
+    nodes = [node for x in statements for node in ast.walk(x)]
+    definitions = [x for x in nodes if isinstance(x, ast.FunctionDef | ast.AsyncFunctionDef) and x.name == name]
+    assignments = {x for x in nodes if isinstance(x, ast.Name) and isinstance(x.ctx, ast.Store) and x.id == name}
+    line = getattr(getattr(inspect.unwrap(function), "__code__", None), "co_firstlineno", 0)
+    if any(x in guarded and line == (x.decorator_list[0] if x.decorator_list else x).lineno for x in definitions):
+        raise UserError(f'workers skip the code under `if __name__ == "__main__":`, so define {name} above that line')
+    is_bare = bool(definitions) and not assignments and not any(x.decorator_list for x in definitions)
+    if hasattr(function, "__wrapped__") and (is_bare or (function.__module__ == "__main__" and assignments & guarded)):
+        notices.say(
+            f"this program has wrapped {name} after its definition, so workers may run it without the wrapper; "
+            "apply decorators with @ where the function is defined"
+        )
 
 
 def _is_updated(old: Any, new: Any) -> bool:
