@@ -79,8 +79,8 @@ def test_the_later_repetitions_are_summed_up() -> None:
     )
     assert f"benchmark {len(own)} more times. At 100 Mbit/s, the medians were {median(own):.0f} s for plesio, " in README
     assert f"{median(peer):.0f} s for PowerSGD and {median(alone):.0f} s for one machine alone" in README
-    assert f"PowerSGD beat plesio in {sum(map(operator.lt, peer, own))} of them, and one machine alone in none" in README
-    assert not any(map(operator.lt, alone, own))
+    assert f"PowerSGD beat plesio in {sum(map(operator.lt, peer, own))} of them" in README
+    assert "One machine alone never beat plesio" in README and not any(map(operator.lt, alone, own))
     in_time = [x for table in tables if (x := table["script:averaging30", 5]) and x["seconds"] <= 70]
     assert f"the averaging script finished within 70 s in {len(in_time)} of them" in README
 
