@@ -96,7 +96,7 @@ def _stage(term: str) -> Stage:
 
 
 def _example(stage: Stage) -> str:
-    """Return the text of a stage with its arguments, which `repr` leaves out if they are the defaults."""
+    """Return a stage's text with its arguments. Unlike `repr`, show them even if they are the defaults."""
     text, arguments = repr(stage), ", ".join(map(str, stage.stamp[1]))
     return f"{text}({arguments})" if arguments and text == stage.name else text
 

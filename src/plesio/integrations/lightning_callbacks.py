@@ -151,7 +151,7 @@ class SharedCallbacks:
             self._take_over()
 
     def begin_batch(self, first_of_epoch: bool) -> None:
-        """Record a new epoch. In a replay, stop early only where the first learner has done so."""
+        """Write the record if an epoch begins. In a replay, instead stop the training where the first learner stopped."""
         self._epoch = self._trainer.current_epoch
         self._check_schedules(first_of_epoch)
         self.follow()

@@ -108,7 +108,7 @@ class PoolHost:
     def _require_journal(self) -> None:
         """Raise UserError if the folder has lost the journal. A child calls this before it opens the journal."""
         if self._journal.is_lost():
-            advice = "restore the folder and start the pool again; without it, the pool starts empty"
+            advice = "restore the folder and start the pool again; without its journal, the pool starts empty"
             if self.candidate is not None:
                 advice = "the database still has the pool; start this host again with --store"
             raise UserError(f"{self.settings.folder} or its journal was deleted or moved while the pool used it; {advice}")

@@ -96,9 +96,9 @@ class HeldLock:
     def _check_released(self, outcome: Outcome) -> None:
         if not (isinstance(outcome, SendReply) and outcome.ok):
             raise LeaseLost(
-                f"{self._lock.kind} {self._lock.name!r} (token {self.token}) was lost before it was released: the pool "
-                "heard nothing from this program for too long. Another program may have held the lock in the meantime; "
-                "check the data that the lock protects"
+                f"{self._lock.kind} {self._lock.name!r} (token {self.token}) was lost before it was released, usually "
+                "because the pool heard nothing from this program for too long. Another program may have held the lock in "
+                "the meantime; check the data that the lock protects"
             )
 
 

@@ -61,7 +61,7 @@ def read_recipe(source: str, classifies: bool) -> TextRecipe:
                 pooling += " without the prompt"
         if kind not in ("Transformer", "Pooling", "Normalize") or pooling not in POOLINGS.values():
             raise UserError(
-                f"plesio cannot run the {kind} module of {source}; serve a class that uses sentence-transformers"
+                f"plesio cannot run the {kind} module of {source}; serve your own class that calls sentence-transformers"
             )
     lowers = bool((read_json(source, "sentence_bert_config.json") or {}).get("do_lower_case"))
     return TextRecipe("labels" if classifies else pooling, normalizes, prompt, lowers, settings.get("truncate_dim"))

@@ -67,7 +67,7 @@ def _awaits_comparison(tx: RunTransaction, name: str) -> bool:
 
 
 def _first_counts(tx: RunTransaction, name: str) -> list[tuple[int, int]]:
-    """Return (tokens per step, steps) for each other learner. Unlike `_of_others`, include learners with few pushes."""
+    """Return the same counts as `_of_others`, but also for learners with few pushes or with a postponed push."""
     waiting = (pushes[0].contribution for _, pushes in tx.volatile.postponed.values())
     counts = tx.volatile.largest_pushes | {push.contributor: (_step_tokens(push), push.steps) for push in waiting}
     return [x for other, x in counts.items() if other != name]

@@ -142,7 +142,7 @@ class DealtLoader(PreparedLoader):
         return (dealt - without_units - self._epoch * units) * self._epoch_batches // units
 
     def dealt_batches(self) -> int:
-        """Return how many batches of the pass under way all learners have got."""
+        """Return how many batches the learners together have got in the current pass over the loader."""
         return max(0, min(self._dealt(), self._epoch_batches)) if self._passing and self._got[0] else 0
 
     def _part(self) -> Generator[Any, None, None]:
