@@ -36,4 +36,6 @@ def __getattr__(name: str) -> Any:
     import plesio.errors
 
     mend = "; import it from plesio.errors" if name[:1].isupper() and hasattr(plesio.errors, name) else ""
+    if name in ("init", "remote", "get"):  # as in Ray
+        mend = "; write plesio.connect().submit(function, arguments).result()"
     raise AttributeError(f"module 'plesio' has no attribute {name!r}{mend}")

@@ -194,7 +194,7 @@ class Future(concurrent.futures.Future[Any]):
     # -- called by the owner
 
     def succeed(self, data: bytes) -> None:
-        """Set the encoded result. Decode a large result now, because the pool may soon delete its shared memory."""
+        # Set the encoded result. Decode a large result now, because the pool may soon delete its shared memory.
         if data[:1] == LARGE_VALUE:
             try:
                 self._value = decode(data, self._owner.shares)
@@ -204,7 +204,7 @@ class Future(concurrent.futures.Future[Any]):
         self._finish()
 
     def fail(self, kind: str, message: str, exception: bytes = b"") -> None:
-        """Set the failure that the pool reported."""
+        # Set the failure that the pool reported.
         if self.thread and (fn := self._unread_fn):
             self._owner.failures.add(self.id, self, fn, kind, message)
             if not self._unread_fn:  # another thread has called `mark_handled` meanwhile
@@ -212,7 +212,7 @@ class Future(concurrent.futures.Future[Any]):
         self.end(exceptions.unpack(kind, message, exception))
 
     def end(self, error: PlesioError) -> None:
-        """Set an error that the task itself did not cause, for example QueueFull or a lost connection."""
+        # Set an error that the task itself did not cause, for example QueueFull or a lost connection.
         self._error = error
         self._finish()
 
@@ -251,7 +251,7 @@ class Future(concurrent.futures.Future[Any]):
         return Ref(self.id)
 
     def run_callbacks(self) -> None:
-        """Call the callbacks of this future. A second call of this method does nothing."""
+        # Call the callbacks of this future. A second call of this method does nothing.
         callbacks, self.callbacks = self.callbacks, ()
         for callback in callbacks:
             run_callback(callback, self)
