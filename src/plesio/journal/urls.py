@@ -65,6 +65,13 @@ def check_verified(url: str) -> None:
             f"--tls does not protect the connection to {redact(url)}, so a stranger could pose as this database; "
             "add the option sslmode=verify-full to the URL of --store, or sslmode=disable to accept that risk"
         )
+    if mode != "disable" and not options.get("requirepeer", os.environ.get("PGREQUIREPEER")):
+        for host in (re.sub(r":\d*$", "", x) for x in hosts.split(",") if x.startswith(("/", "@"))):
+            if host[0] == "@" or permissions.is_public(next(str(x) for x in Path(host, "x").parents if os.path.exists(x))):
+                raise UserError(
+                    f"every user of this machine could create the database's socket in {host}, and sslmode does not apply "
+                    "to sockets; add requirepeer=postgres, with the server's system user, to the URL of --store"
+                )
 
 
 def warn_of_visible_password(url: str, say: Callable[[str], None]) -> None:

@@ -89,3 +89,12 @@ def test_a_slow_primary_is_named_beside_a_read_only_server() -> None:
 def test_the_name_of_an_option_is_not_decoded_twice(option: str) -> None:
     url = f"postgresql://db/x?sslmode=verify-full&{option}"
     assert split_name(url)[0] == url
+
+
+@pytest.mark.parametrize("host", ["PUBLIC", "PUBLIC/missing", "db,PUBLIC", "%40abstract"])
+def test_with_tls_a_socket_that_another_user_could_create_is_refused(host: str, tmp_path: Path) -> None:
+    tmp_path.chmod(0o1777)
+    url = f"postgresql:///x?sslmode=verify-full&host={host.replace('PUBLIC', str(tmp_path))}"
+    with pytest.raises(UserError, match="requirepeer"):
+        check_verified(url)
+    check_verified(f"{url}&requirepeer=postgres")
