@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections import Counter
+from collections import Counter, OrderedDict
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -83,6 +83,20 @@ def test_deleted_entries_stay_deleted(who: str) -> None:
         survivor.script.engine.participant.first.on_arrival(SetFirst("learner-1", 1, True, died=True), False, False)
         survivor.script.kept.follow_role()
     assert state.keys() == {*new_state(), "added by an edit"} and state["step"] > 0
+
+
+def test_a_restore_keeps_the_key_for_the_next_epoch_and_does_not_disturb_a_loop_over_the_dict() -> None:
+    dealer = Dealer()
+    for base, epochs in ((0, 2), (3, 4)):
+        (learner := started(dealer, base)).script.kept.register([history := {}, phases := OrderedDict(a=0, b=0)])
+        names = iter(phases)
+        for epoch in range(epochs):
+            history[epoch] = []
+            for _ in learner.loaders[0]:
+                learner.train()
+                history[epoch].append(1)
+        assert list(names) == ["a", "b"]
+    assert len(history[2]) == len(history[3]) == 10
 
 
 def test_a_restored_counter_does_not_add_its_counts() -> None:

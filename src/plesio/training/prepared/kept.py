@@ -229,6 +229,8 @@ class KeptState:
         _load(kept, saved[1])
         kept.loaded = dict(_mutable_parts(kept.value))  # the script can now give these parts other names
         kept.digests = _digests(kept.state())
+        if isinstance(kept.value, dict):  # the script may have just added a key for its next epoch
+            kept.digests = {key: kept.digests[key] for key in saved[1]}
         return saved[0]
 
     def _read(self, kept: KeptObject, otherwise: str) -> tuple[int, Any] | None:
@@ -255,8 +257,10 @@ def _load(kept: KeptObject, state: Any) -> None:
         devices = {key: x.device for key, x in found.items() if isinstance(x, Tensor)}
         targets = {path: x for path, x in _mutable_parts(found) if kept.loaded.get(path) is x} | kept.originals
         state = {key: _written_into(targets, f"/{key!r}", x) for key, x in state.items()}
-        found.clear()
-        found.update({k: x.to(devices.get(k, "cpu")) if isinstance(x, Tensor) else x for k, x in state.items()})
+        for key in _deleted(found, state, kept.digests):
+            del found[key]
+        for key, x in state.items():  # `update` would add to a Counter
+            found[key] = x.to(devices.get(key, "cpu")) if isinstance(x, Tensor) else x
     elif not kept.of_run:
         found.load_state_dict(state)
     else:  # `load_state_dict` would call the hooks of the run's model, as if the script loaded a checkpoint
@@ -314,13 +318,18 @@ def _digests(state: Any) -> Any:
     return hashlib.sha256(to_tensor([state]).numpy().data).digest()
 
 
+def _deleted(own: dict[Any, Any], saved: dict[Any, Any], digests: dict[Any, Any]) -> list[Any]:
+    """Return the keys that the saving learner has deleted. An entry that this learner has added or changed is not one."""
+    return [key for key in own if key not in saved and key in digests and _digests(own[key]) == digests[key]]
+
+
 def _merged(own: Any, saved: Any, digests: Any) -> Any:
     """Return the saved state, but with the own entries that have changed since `digests` was computed."""
     if not all(isinstance(x, dict) for x in (own, saved, digests)):
         return saved if _digests(own) == digests else own
     merged = copy.copy(own)  # keeps the class, such as defaultdict, and the versions that torch notes in a state
-    for key in (x for x in own if x not in saved and _digests(own[x]) == digests.get(x)):
-        del merged[key]  # the former first learner has deleted the entry
+    for key in _deleted(own, saved, digests):
+        del merged[key]
     for key, x in saved.items():
         if key in own or key not in digests:  # else this learner has deleted the entry
             merged[key] = _merged(own[key], x, digests.get(key)) if key in own else x
