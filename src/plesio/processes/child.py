@@ -7,12 +7,12 @@ users the arguments of a process and the environment that it started with.
 
 from __future__ import annotations
 
+import ast
 import builtins
 import contextlib
 import ctypes
 import importlib
 import json
-import math
 import multiprocessing
 import os
 import pkgutil
@@ -173,18 +173,26 @@ def run(job: ProcessJob) -> None:
 
 
 def _is_early(end: SystemExit) -> bool:
-    """Return whether plesio or a handler of SIGTERM has raised this exit, or whether it skips lines of the user's code."""
-    trace, module = end.__traceback__, ""
-    while trace is not None:
-        code, module = trace.tb_frame.f_code, str(trace.tb_frame.f_globals.get("__name__"))
-        if module == "plesio.processes.script_signals":
-            return True
-        if code.co_filename != __file__ and not module.startswith("plesio.") and "-packages" not in code.co_filename:
-            positions = list(code.co_positions())
-            if max(line or 0 for line, *_ in positions) > (positions[trace.tb_lasti // 2][1] or math.inf):
-                return True
-        trace = trace.tb_next
-    return module.startswith("plesio.")
+    """Return whether plesio or a handler of SIGTERM has raised this exit, or the script has left early after SIGTERM."""
+    frames = list(traceback.walk_tb(end.__traceback__))
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in frames]
+    if modules[-1].startswith("plesio.") or "plesio.processes.script_signals" in modules:
+        return True
+    libraries = os.path.dirname(os.__file__), os.path.dirname(os.path.dirname(__file__)) + os.sep
+    places = [(frame.f_code.co_filename, line) for frame, line in frames] if terminated.is_set() else []
+    return any(_has_lines_after(*x) for x in places if not x[0].startswith(libraries) and "-packages" not in x[0])
+
+
+def _has_lines_after(path: str, line: int) -> bool:
+    """Return whether statements follow this line in its function. Branches such as `except` and `else` do not count."""
+    follows = False
+    with contextlib.suppress(OSError, SyntaxError, ValueError):
+        for node in ast.walk(ast.parse(Path(path).read_bytes())):  # outer nodes come first
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.lineno < line <= (node.end_lineno or 0):
+                follows = False
+            for block in (getattr(node, "body", None), getattr(node, "orelse", None)):
+                follows |= isinstance(block, list) and bool(block) and block[0].lineno <= line < block[-1].lineno
+    return follows
 
 
 def _report(error: Exception) -> None:

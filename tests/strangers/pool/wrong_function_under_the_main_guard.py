@@ -1,5 +1,6 @@
 # prints: plesio: this program has wrapped price after its definition, so workers may run it without the wrapper...
 # prints: plesio: this program has wrapped fee after its definition...
+# prints: plesio: this program has wrapped toll after its definition...
 # prints: refused: workers skip the code under `if __name__ == "__main__":`, so define step above that line
 # never: wrapped gross
 # never: wrapped net
@@ -37,19 +38,30 @@ def net(x):
 net = with_tax(net)
 
 
+def toll(x):
+    return x
+
+
+def set_up():
+    global toll
+    toll = with_tax(toll)
+
+
 def step(x):
     return x
 
 
 if __name__ == "__main__":
     price = with_tax(price)
+    set_up()
+    assert sum(gross for gross in (1, 2))
     sys.modules[__name__].fee = with_tax(fee)
 
     def step(x):
         return x + 1
 
     with plesio.connect(workers=1) as client:
-        for function in (gross, net, price, fee, step):
+        for function in (gross, net, price, fee, toll, step):
             try:
                 client.submit(function, 100).result(100)
             except UserError as error:

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from plesio.cli.script_output import FirstLearnerOutput
+from plesio.processes import launcher
 from plesio.processes.child import _is_early
 from plesio.processes.launcher import succeeded
 from plesio.training.core.effects import SetFirst
@@ -161,11 +162,15 @@ def test_a_queue_is_reported_but_no_statistics(capsys: pytest.CaptureFixture[str
     [
         ("def main():\n    pass\nif True:\n    sys.exit(\n        main(),\n    )", False),
         ("def main():\n    sys.exit(0)\nmain()", False),
+        ("try:\n    sys.exit(0)\nexcept KeyboardInterrupt:\n    pass", False),
+        ("import asyncio\nasync def main():\n    sys.exit(0)\nasyncio.run(main())", False),
         ("def validate():\n    sys.exit(0)\nvalidate()\nsave()", True),
         ("def main():\n    sys.exit(0)\n    save()\nmain()", True),
     ],
 )
-def test_an_exit_is_early_if_it_skips_lines_of_the_script(script: str, early: bool) -> None:
+def test_an_exit_is_early_if_it_skips_lines(script: str, early: bool, tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(launcher.terminated, "is_set", lambda: True)
+    (path := tmp_path / "script.py").write_text(script)
     with pytest.raises(SystemExit) as end:
-        exec(script, {"sys": sys})
+        exec(compile(script, path, "exec"), {"sys": sys})
     assert _is_early(end.value.with_traceback(end.tb.tb_next)) == early

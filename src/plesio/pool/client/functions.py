@@ -192,12 +192,14 @@ def _check_definition(function: Any, name: str, source: bytes) -> None:
     guarded = {node for guard in guards for x in guard.body for node in ast.walk(x)}
     nodes = [node for x in statements for node in ast.walk(x)]
     definitions = [x for x in nodes if isinstance(x, ast.FunctionDef | ast.AsyncFunctionDef) and x.name == name]
-    assignments = {x for x in nodes if isinstance(x, ast.Name) and isinstance(x.ctx, ast.Store) and x.id == name}
+    assignments = {x for x in nodes if isinstance(x, ast.Assign) and name in map(ast.unparse, x.targets)}
+    sets_global = (x for x in statements if any(isinstance(y, ast.Global) and name in y.names for y in ast.walk(x)))
+    late = guarded | {node for x in sets_global for node in ast.walk(x)}
     line = getattr(getattr(inspect.unwrap(function), "__code__", None), "co_firstlineno", 0)
     if any(x in guarded and line == (x.decorator_list[0] if x.decorator_list else x).lineno for x in definitions):
         raise UserError(f'workers skip the code under `if __name__ == "__main__":`, so define {name} above that line')
     is_bare = bool(definitions) and not assignments and not any(x.decorator_list for x in definitions)
-    if hasattr(function, "__wrapped__") and (is_bare or (function.__module__ == "__main__" and assignments & guarded)):
+    if hasattr(function, "__wrapped__") and (is_bare or (function.__module__ == "__main__" and assignments & late)):
         notices.say(
             f"this program has wrapped {name} after its definition, so workers may run it without the wrapper; "
             "apply decorators with @ where the function is defined"

@@ -42,11 +42,14 @@ def _definitions(module: object, name: str, path: str) -> dict[str, object]:
 
     def is_own(key: str, value: Any) -> bool:
         if type(value) is FunctionType:
-            value = value.__dict__.get("__wrapped__", value)
-            return type(value) is FunctionType and (value.__code__.co_name, value.__code__.co_filename) == (key, path)
+            return (value.__code__.co_name, value.__code__.co_filename) == (key, path)
         if not issubclass(type(value), type):
             return False
         return (type.__getattribute__(value, "__name__"), vars(value).get("__module__")) == (key, name)
 
     names = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
-    return {key: value for key, value in list(names.items()) if is_own(key, value)}
+    return {key: inner for key, value in list(names.items()) if is_own(key, inner := _unwrapped(value))}
+
+
+def _unwrapped(value: object) -> object:
+    return value.__dict__.get("__wrapped__", value) if type(value) is FunctionType else value
