@@ -24,6 +24,7 @@ from plesio.training.tensors.tensor_files import DTYPES, Parts, TensorFile, to_p
 Range = tuple[int, int]  # the values from start to stop - 1 of a flat vector
 Copy = tuple[slice, Tensor]
 RANGE_VALUES = 1 << 22  # a larger model is encoded and merged in several ranges, so that this needs little memory
+CONVERT = "convert them, e.g. model.float(), or leave frozen ones out of the optimizer"
 AS_REAL = "keep each complex parameter as torch.view_as_real(weight), and use torch.view_as_complex in `forward`"
 
 
@@ -69,7 +70,7 @@ class Layout:
             raise UserError("the model has no trainable parameters; plesio needs at least one")
         if len(dtypes) != 1:
             found = ", ".join(sorted(f"{name!r} has {dtype}" for dtype, name in dtypes.items()))
-            mend = AS_REAL if any(dtype.is_complex for dtype in dtypes) else "convert them, e.g. model.float()"
+            mend = AS_REAL if any(dtype.is_complex for dtype in dtypes) else CONVERT
             raise UserError(f"the model's parameters have several dtypes ({found}); {mend}")
         if next(iter(dtypes)).is_complex:
             raise UserError(f"the model's parameters are complex, but learners exchange only real ones; {AS_REAL}")
