@@ -35,7 +35,6 @@ OUT_HELP = "Folder for the output: part-*.jsonl, dead.jsonl and manifest.jsonl."
 FOLDER_HELP = "Folder of a pool on this machine; started if it is not running."
 WORKERS_HELP = "How many tasks can run at once, if this command starts the pool. Default: one per core."
 
-BATCH = 64
 LINE_S = 5.0  # seconds between two lines of progress, if stderr is no terminal
 Show = Callable[["Progress"], None]
 
@@ -47,7 +46,7 @@ def map_(
     then: Annotated[Optional[str], typer.Option(help=THEN_HELP)] = None,
     require: Requires = None,
     then_require: Annotated[Optional[list[str]], typer.Option(help=THEN_REQUIRE_HELP)] = None,
-    batch: Annotated[int, typer.Option(help="How many records one task gets.", min=1)] = BATCH,
+    batch: Annotated[int, typer.Option(help="How many records one task gets.", min=1)] = 64,
     batched: Annotated[bool, typer.Option("--batched", help=BATCHED_HELP)] = False,
     format: Annotated[str, typer.Option(help=FORMAT_HELP)] = "",
     sort_by_length: Annotated[bool, typer.Option("--sort-by-length", help=SORT_HELP)] = False,
@@ -79,8 +78,6 @@ def map_(
         raise UserError("--workers is only for a pool that this command starts; remove --workers or --on")
     if to is not None:
         _offer_current_folder(fn, then)
-    if batch != BATCH and not batched and fn.rpartition(":")[2].islower():  # a class may have the method `batch`
-        say("each call of the function gets one record, whatever --batch is; if it takes a list of records, add --batched")
     execute(
         pool, as_json, fn=fn, input=input, out=out, then=then, requires=read_amounts(require, "--require"),
         then_requires=read_amounts(then_require, "--then-require"), batch=batch, batched=batched, format=format,
