@@ -73,6 +73,27 @@ def test_a_program_learns_of_unread_failures_and_unfinished_tasks(tmp_path: Path
     assert said == {"handled": [], "keep_results": [], "kept": [], "not the last client": []}
 
 
+SLOW_GOODBYE = """
+import plesio
+from plesio.pool.client import notices
+
+notices.STRANDED_S = 120.0  # the machine may be slow
+
+if __name__ == "__main__":
+    last, other = plesio.connect(workers=1), plesio.connect(workers=1)
+    kept, other._connection._channel.close = other._connection._channel, lambda: None  # the pool sees no end of this socket
+    other.close()
+    last.submit(abs, 1, delay_s=3600)
+    last.close()
+"""
+
+
+def test_the_last_client_is_warned_before_the_pool_notices_that_another_has_closed(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(SLOW_GOODBYE)
+    done = subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0 and "has unfinished tasks (1)" in done.stderr, done.stderr
+
+
 UNREAD_MAPS = """
 import itertools
 import plesio

@@ -144,6 +144,13 @@ class Programs(set[object]):
 
     def __init__(self, folder: Path | None) -> None:
         self._folder, self._held = folder, contextlib.ExitStack()
+        self._leaving: set[object] = set()  # these have said that they close; the pool may notice the closed socket late
+
+    def count_for(self, asking: object, leaves: bool) -> int:
+        """Return how many programs remain, including the one that asks. `leaves`: that program is closing its client."""
+        if leaves and asking in self:
+            self._leaving.add(asking)
+        return len(self - (self._leaving - {asking}))
 
     def add(self, connection: object) -> None:
         super().add(connection)
@@ -154,6 +161,7 @@ class Programs(set[object]):
             with contextlib.suppress(OSError):  # a file instead of the lock would disturb a program that deletes the folder
                 self._held.enter_context(_locked(self._folder, fcntl.LOCK_EX))
         super().discard(connection)
+        self._leaving.discard(connection)
 
 
 def is_ending(folder: Path) -> bool:

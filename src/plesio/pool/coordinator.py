@@ -257,7 +257,8 @@ class PoolCoordinator:
         if released:
             self.segments.release(released)
         for channel, question in questions:  # after the commit, so that answers show only durable facts
-            self.outbox.put(channel, answer(self.state, question, self.embedded, self.shared, len(self.programs)))
+            programs = self.programs.count_for(channel, (question.what, question.argument) == ("stranded", m.LEAVING))
+            self.outbox.put(channel, answer(self.state, question, self.embedded, self.shared, programs))
         self.outbox.send()
 
     async def _handle(self, batch: Sequence[s.Stimulus]) -> None:

@@ -6,6 +6,8 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.wire.typed import MessageTables, WireMessage
 
+LEAVING = "leaving"  # the argument of the query "stranded" from a client that is closing
+
 
 class Query(WireMessage, frozen=True):
     """A client's question about the state of the pool. `what`: which question, by its name in pool/queries.py."""

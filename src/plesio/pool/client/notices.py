@@ -16,6 +16,7 @@ from plesio.pool.client import forks
 from plesio.pool.core.client_submissions import Group
 from plesio.pool.core.options import DEFAULT_QUEUE, name_of
 from plesio.pool.core.stimuli import Submit
+from plesio.pool.protocol import LEAVING
 from plesio.pool.worker import context
 
 BLOCKED_S = 1.0  # the client warns if one call blocks an event loop for this long
@@ -96,7 +97,7 @@ def note_other_arguments(group: Group, original: int) -> None:
 def note_stranded(ask: Callable[[str, str, float], int], block_has_failed: bool) -> None:
     """Warn if the last client of an embedded pool leaves unfinished tasks behind."""
     with contextlib.suppress(PlesioError, TimeoutError):
-        count = ask("stranded", "", STRANDED_S)
+        count = ask("stranded", LEAVING, STRANDED_S)
         if count and (block_has_failed or forks.program_has_failed()):
             say(f"the pool stops, but keeps its unfinished tasks ({count}); the next program in this folder runs them")
         elif count:
