@@ -1,5 +1,5 @@
 .PHONY: setup demo docs release test test-latest test-oldest test-stalled test-slow test-more test-network test-engines test-gpu bench-gpu fuzz chaos pool-chaos lock-chaos everything acceptance lint bench soak clean
-PYTHON ?= python3
+PYTHON ?= python$(shell cat .python-version)
 BIN = .venv/bin
 
 packages = $$($(1)/bin/python -c "import sysconfig; print(sysconfig.get_path('purelib'))")
@@ -10,9 +10,9 @@ checkout = echo "$(CURDIR)" > $(call packages,$(1))/plesio-checkout.pth
 setup: .venv/ready
 	@$(BIN)/python -m compileall -q src chaos
 
-.venv/ready: pyproject.toml constraints.txt
-	$(PYTHON) -m venv .venv
-	$(BIN)/pip install -q -c constraints.txt "torch==2.13.0" setuptools
+.venv/ready: pyproject.toml constraints.txt .python-version
+	$(PYTHON) -m venv --clear .venv
+	$(BIN)/pip install -q -c constraints.txt setuptools
 	$(BIN)/pip install -q -c constraints.txt --no-build-isolation -e ".[dev]"
 	$(call checkout,.venv)
 	touch .venv/ready
@@ -48,15 +48,14 @@ test test-latest test-oldest test-stalled test-slow test-more test-engines: expo
 test: lint
 	$(BIN)/pytest -m "not slow and not gpu and not network and not engines" -n 4 --dist worksteal -rf --durations 12
 
-# with the newest releases of everything but torch, as users without constraints.txt have them
+# with the newest releases of everything, as users without constraints.txt have them
 test-latest:
 	$(PYTHON) -m venv --clear .venv-latest
-	.venv-latest/bin/pip install -q "torch==2.13.0" setuptools
-	.venv-latest/bin/pip install -q --upgrade --upgrade-strategy eager "torch==2.13.0" -e ".[dev]"
+	.venv-latest/bin/pip install -q -e ".[dev]"
 	$(call checkout,.venv-latest)
 	.venv-latest/bin/pytest -m "not slow and not gpu and not network and not engines and not pinned" -n 4 --dist worksteal -rf
 
-# with the oldest minor releases that pyproject.toml allows; this torch is a CUDA build of several GB
+# with the oldest minor releases that pyproject.toml allows
 test-oldest:
 	$(PYTHON) -m venv --clear .venv-oldest
 	grep -oE '"[a-z][][a-z0-9.-]*>=[0-9.]+' pyproject.toml | sed -E 's/"|\[.*\]//g; s/>=(.*)/==\1.*/' > .venv-oldest/oldest.txt
@@ -77,7 +76,7 @@ test-slow: setup
 test-more: setup
 	$(BIN)/pytest -m acceptance --timeout 900 -n 3 --dist worksteal -rf --durations 12
 
-# on a machine with a CUDA device; GPU_PYTHON: a Python whose torch supports it (`make setup` installs torch for CPUs)
+# on a machine with a CUDA device; GPU_PYTHON: a Python whose torch supports it
 GPU_PYTHON ?= python3
 test-gpu:
 	PYTHONPATH=src:. $(GPU_PYTHON) -m pytest -m gpu

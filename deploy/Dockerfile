@@ -1,6 +1,6 @@
 # Build it in the repository's root: docker build -f deploy/Dockerfile -t plesio .
 # See docs/guides/docker.md.
-FROM python:3.11-slim
+FROM python:3.14-slim
 
 RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
 

@@ -100,7 +100,7 @@ def resolve_for_newest_python(folder: Path) -> None:
         command = (*pip, "index", "versions", "torch", *only_wheels, python)
         return not subprocess.run(command, capture_output=True, timeout=600).returncode
 
-    *_, newest = "3.11", *itertools.takewhile(has_torch, (f"3.{minor}" for minor in itertools.count(12)))
+    *_, newest = "3.14", *itertools.takewhile(has_torch, (f"3.{minor}" for minor in itertools.count(15)))
     # pip would evaluate the markers for the Python that runs it, in spite of --python-version
     required = map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"])
     needed = [r for r in required if r.name != "torch" and (not r.marker or r.marker.evaluate({"python_version": newest}))]

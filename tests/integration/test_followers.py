@@ -19,6 +19,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
+from torch.jit._freeze import freeze as jit_freeze
+from torch.jit._script import script as jit_script  # its public name ended with torch 2.16
 from torch.nn.utils import parameters_to_vector
 
 import plesio
@@ -457,9 +459,9 @@ def test_another_model_is_refused_with_names_and_left_unchanged(start: Start) ->
         assert values(model) == [0]
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:`torch.jit")
 def test_a_frozen_torchscript_copy_is_refused_but_an_identity_skips_a_model(start: Start) -> None:
-    run, frozen = start(zeros(), zeros()), torch.jit.freeze(torch.jit.script(zeros().eval()))
+    run, frozen = start(zeros(), zeros()), jit_freeze(jit_script(zeros().eval()))
     version = run.step()
     for models in ([frozen], [zeros(), frozen], [torch.nn.Identity()]):
         with pytest.raises(ModelMismatch, match="the model lacks 0.weight"):

@@ -37,7 +37,7 @@ from tests.pages import blocks
 
 PLESIO = [sys.executable, "-m", "plesio"]
 WAIT_S = 150.0
-TOO_DEEP = 700 if sys.version_info < (3, 12) else 1200  # levels of JSON; a newer Python needs fewer frames for each
+TOO_DEEP = 1200  # levels of JSON
 JSON = {"Content-Type": "application/json"}
 MODULE = """
 import time

@@ -14,6 +14,8 @@ import msgspec
 import pytest
 import torch
 from torch import nn
+from torch.jit._freeze import freeze as jit_freeze
+from torch.jit._script import script as jit_script  # its public name ended with torch 2.16
 
 from plesio.batch import work
 from plesio.cli import cert
@@ -100,7 +102,7 @@ def test_the_global_model_of_a_function_gets_the_warning(tmp_path: Path) -> None
     assert "GLOBAL.0 (Dropout)" in mapped(f"{__name__}:uses_global", tmp_path)[2]
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:`torch.jit")
 def test_follow_skips_modules_without_weights_and_names_the_attributes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,7 +128,7 @@ def test_follow_skips_modules_without_weights_and_names_the_attributes(
         with torch.inference_mode():
             warm = nn.Linear(2, 2)
         assert not follow(model=warm)
-        assert "cannot update self.other" in follow(model=warm, other=torch.jit.freeze(torch.jit.script(own[1].eval())))
+        assert "cannot update self.other" in follow(model=warm, other=jit_freeze(jit_script(own[1].eval())))
         assert torch.equal(warm.weight, first.weight)
         follow(model=own[0], loss=nn.MSELoss(), other=own[1])  # this run counts a module without weights
         assert torch.equal(own[1].weight, third.weight) and not unused[-1]

@@ -13,6 +13,7 @@ from typing import Any
 import pyarrow
 import pytest
 import torch
+from torch.jit._script import script as jit_script  # its public name ended with torch 2.16
 
 from plesio.batch import records, work
 from plesio.serving.engines.records import RecordEngine
@@ -143,7 +144,7 @@ def test_a_class_that_replaces_followed_weights_in_another_way_is_reported(way: 
 @pytest.mark.parametrize("is_scripted", [True, False])
 def test_a_mask_in_a_followed_module_causes_no_warning(is_scripted: bool) -> None:
     net = torch.nn.Sequential(layer := torch.nn.Linear(6, 6, bias=False))
-    net = torch.jit.script(net) if is_scripted else net
+    net = jit_script(net) if is_scripted else net
     engine = RecordEngine(SimpleNamespace(net=net), [net], "1", ReplicaSettings(model="m", follow="runs/a"))
     layer.weight.data *= torch.ones(6, 6).tril()
     engine.step()

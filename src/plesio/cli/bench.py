@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Annotated, Any, Optional
+from typing import Annotated, Any
 
 import typer
 
@@ -58,7 +58,7 @@ def tasks(
 @app.command()
 def codecs(
     codec: Annotated[
-        Optional[list[str]],
+        list[str] | None,
         typer.Option(help="A codec, e.g. topk(1/64)+int4. Repeat for more. Default: one of each kind."),
     ] = None,
     values: Annotated[int, typer.Option(help="Number of float32 values in the tensor.", min=1 << 16)] = 1 << 24,
@@ -81,12 +81,12 @@ def training(
     learners: Annotated[int, typer.Option(help="How many machines train, each with one learner.", min=2, max=26)] = 2,
     rounds: Annotated[int, typer.Option(help="How many times each strategy trains. Medians are shown.", min=1)] = 1,
     task: Annotated[str, typer.Option(help="text (a GPT with AdamW) or images (a classifier with SGD).")] = "text",
-    until_loss: Annotated[Optional[float], typer.Option(help=LOSS_HELP)] = None,
+    until_loss: Annotated[float | None, typer.Option(help=LOSS_HELP)] = None,
     limit_s: Annotated[float, typer.Option(help="Stop a training after this many seconds.", min=1)] = 600.0,
     step_s: Annotated[float, typer.Option(help="Shortest time of a step in seconds; faster steps wait.", min=0)] = 0.27,
-    as_parameters: Annotated[Optional[int], typer.Option(help=SIZE_HELP, min=1)] = None,
-    kill_s: Annotated[Optional[float], typer.Option(help="Kill the last machine after this time.", min=0)] = None,
-    out: Annotated[Optional[Path], typer.Option(help="Folder for results.json and report.html with charts.")] = None,
+    as_parameters: Annotated[int | None, typer.Option(help=SIZE_HELP, min=1)] = None,
+    kill_s: Annotated[float | None, typer.Option(help="Kill the last machine after this time.", min=0)] = None,
+    out: Annotated[Path | None, typer.Option(help="Folder for results.json and report.html with charts.")] = None,
     as_json: AsJson = False,
 ) -> None:
     """Train a small model with several strategies, and compare how soon each reaches a loss. Each machine has a slow link.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Optional
+from typing import Annotated
 
 import typer
 
@@ -17,9 +17,9 @@ app = typer.Typer(help="List the built-in codecs, which turn tensors into few by
 def codecs(
     context: typer.Context,
     on: Annotated[
-        Optional[Path], typer.Option(help="A safetensors file with tensors to encode. Default: random values.")
+        Path | None, typer.Option(help="A safetensors file with tensors to encode. Default: random values.")
     ] = None,
-    codec: Annotated[Optional[list[str]], typer.Option(help=CODEC_HELP)] = None,
+    codec: Annotated[list[str] | None, typer.Option(help=CODEC_HELP)] = None,
     as_json: AsJson = False,
 ) -> None:
     """Measure bits per value, error and speed of codecs on this machine. With --on, use the tensors of a model.
@@ -41,7 +41,7 @@ def codecs(
 def pack(
     file: Annotated[Path, typer.Argument(help="A safetensors file.")],
     codec: Annotated[str, typer.Option(help="A codec, such as int4 or byrole().")] = "int8",
-    out: Annotated[Optional[Path], typer.Option(help="The file to write. Default: FILE.packed.")] = None,
+    out: Annotated[Path | None, typer.Option(help="The file to write. Default: FILE.packed.")] = None,
     as_json: AsJson = False,
 ) -> None:
     """Compress the float tensors of a safetensors checkpoint, and print the encoding error. Copy all other tensors."""
@@ -53,7 +53,7 @@ def pack(
 @app.command()
 def unpack(
     file: Annotated[Path, typer.Argument(help="A file that `plesio codecs pack` wrote.")],
-    out: Annotated[Optional[Path], typer.Option(help="The file to write. Default: FILE without .packed.")] = None,
+    out: Annotated[Path | None, typer.Option(help="The file to write. Default: FILE without .packed.")] = None,
     as_json: AsJson = False,
 ) -> None:
     """Decode a packed checkpoint, and write its tensors to a safetensors file."""

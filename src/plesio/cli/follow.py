@@ -7,7 +7,7 @@ import re
 import shutil
 import time
 from pathlib import Path
-from typing import Annotated, Optional
+from typing import Annotated
 
 import typer
 
@@ -25,7 +25,7 @@ def follow(
     run: Annotated[str, typer.Argument(help="HOST:PORT or folder of a run.")],
     out: Annotated[Path, typer.Option(help="Folder for the checkpoints. OUT/latest is always a complete one.")],
     token_file: Annotated[
-        Optional[Path], typer.Option(help="A copy of RUN/follow-token. Needed with HOST:PORT.")
+        Path | None, typer.Option(help="A copy of RUN/follow-token. Needed with HOST:PORT.")
     ] = None,
     tls: Tls = None,
     committed: Annotated[bool, typer.Option("--committed", help="Only versions that are on the run's disk.")] = False,

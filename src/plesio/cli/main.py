@@ -6,7 +6,7 @@ import os
 import sys
 import time
 from pathlib import Path
-from typing import Annotated, Literal, Optional
+from typing import Annotated, Literal
 
 import msgspec
 import typer
@@ -109,37 +109,37 @@ def run(
     script: Script,
     module: Module = False,
     learners: Annotated[int, typer.Option(help="How many processes train.", min=0)] = 2,
-    total_learners: Annotated[Optional[int], typer.Option(help=TOTAL_HELP, min=1, max=4096)] = None,
+    total_learners: Annotated[int | None, typer.Option(help=TOTAL_HELP, min=1, max=4096)] = None,
     ranks: Annotated[int, typer.Option(help=RANKS_HELP, min=1, max=64)] = 1,
     rank: OwnRanks = None,
     strategy: Annotated[str, typer.Option(help=STRATEGY_HELP)] = "decoupled",
-    codec: Annotated[Optional[str], typer.Option(help=CODEC_HELP)] = None,
-    every: Annotated[Optional[str], typer.Option(help=EVERY_HELP, metavar="N|auto")] = None,
-    start_rounds: Annotated[Optional[int], typer.Option(help=START_HELP, min=0)] = None,
-    until_tokens: Annotated[Optional[int], typer.Option(help="Stop when this many tokens are merged.", min=1)] = None,
+    codec: Annotated[str | None, typer.Option(help=CODEC_HELP)] = None,
+    every: Annotated[str | None, typer.Option(help=EVERY_HELP, metavar="N|auto")] = None,
+    start_rounds: Annotated[int | None, typer.Option(help=START_HELP, min=0)] = None,
+    until_tokens: Annotated[int | None, typer.Option(help="Stop when this many tokens are merged.", min=1)] = None,
     epochs: Annotated[
-        Optional[int], typer.Option(help="Finish after this many passes over the data, or when all scripts end.", min=1)
+        int | None, typer.Option(help="Finish after this many passes over the data, or when all scripts end.", min=1)
     ] = None,
     runs: Annotated[Path, typer.Option(help="Folder that holds all runs.")] = Path("runs"),
-    name: Annotated[Optional[str], typer.Option(help="Name of this run. Default: date and time.")] = None,
-    folder: Annotated[Optional[str], typer.Option("--dir", help=DIR_HELP)] = None,
+    name: Annotated[str | None, typer.Option(help="Name of this run. Default: date and time.")] = None,
+    folder: Annotated[str | None, typer.Option("--dir", help=DIR_HELP)] = None,
     store: StoreUrl = None,
     standby: Annotated[bool, typer.Option("--standby", help=STANDBY_HELP)] = False,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
-    token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
+    token_file: Annotated[Path | None, typer.Option(help=TOKEN_HELP)] = None,
     tls: Tls = None,
     region: Annotated[str, typer.Option(help=REGION_HELP)] = "",
-    parent: Annotated[Optional[str], typer.Option(help=PARENT_HELP)] = None,
+    parent: Annotated[str | None, typer.Option(help=PARENT_HELP)] = None,
     topology: Annotated[Literal["auto", "star", "tree", "ring"], typer.Option(help=TOPOLOGY_HELP)] = "auto",
     slow: Annotated[str, typer.Option(help=SLOW_HELP)] = "",
-    chaos: Annotated[Optional[list[str]], typer.Option(help=CHAOS_HELP)] = None,
+    chaos: Annotated[list[str] | None, typer.Option(help=CHAOS_HELP)] = None,
     tensorboard: Annotated[bool, typer.Option("--tensorboard", help=TENSORBOARD_HELP)] = False,
     web: page.Web = False,
     web_listen: page.WebListen = None,
     keep_snapshots: Annotated[int, typer.Option(help=KEEP_HELP, min=1)] = 3,
-    on: Annotated[Optional[str], typer.Option(help=ON_HELP)] = None,
+    on: Annotated[str | None, typer.Option(help=ON_HELP)] = None,
     priority: Annotated[int, typer.Option(help=PRIORITY_HELP)] = 0,
-    require: Annotated[Optional[list[str]], typer.Option(help=REQUIRE_HELP)] = None,
+    require: Annotated[list[str] | None, typer.Option(help=REQUIRE_HELP)] = None,
     detach: Annotated[bool, typer.Option("--detach", help="With --on: do not wait for the end of the run.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help=SUMMARY_HELP)] = False,
 ) -> None:
@@ -233,7 +233,7 @@ def join(
     module: Module = False,
     tls: Tls = None,
     learners: Annotated[int, typer.Option(help="How many processes train on this machine.", min=1)] = 1,
-    name: Annotated[Optional[str], typer.Option(help="Name of these learners. Default: a new one each time.")] = None,
+    name: Annotated[str | None, typer.Option(help="Name of these learners. Default: a new one each time.")] = None,
     runs: Annotated[Path, typer.Option(help="Folder for the logs.")] = Path("runs"),
     region: Annotated[str, typer.Option(help="Use the synchronizers of this region; see `plesio run --region`.")] = "",
     rank: OwnRanks = None,
@@ -270,20 +270,20 @@ def strategies(as_json: AsJson = False) -> None:
 def resume(
     folder: Annotated[str, typer.Argument(help="Folder or URL of the run, e.g. runs/20261121-093000.")],
     runs: Annotated[Path, typer.Option(help="With a URL: the folder that holds the working copy.")] = Path("runs"),
-    script: Annotated[Optional[str], typer.Option(help="The run's script, if it has another path now.")] = None,
+    script: Annotated[str | None, typer.Option(help="The run's script, if it has another path now.")] = None,
     ranks: Annotated[
-        Optional[int],
+        int | None,
         typer.Option(help="Change how many processes (ranks) each learner has. Default: as before.", min=2, max=64),
     ] = None,
     rank: OwnRanks = None,
     store: StoreUrl = None,
     listen: Annotated[str, typer.Option(help=LISTEN_HELP)] = "127.0.0.1:0",
-    token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
+    token_file: Annotated[Path | None, typer.Option(help=TOKEN_HELP)] = None,
     tls: Tls = None,
     tensorboard: Annotated[bool, typer.Option("--tensorboard", help=TENSORBOARD_HELP)] = False,
     web: page.Web = False,
     web_listen: page.WebListen = None,
-    keep_snapshots: Annotated[Optional[int], typer.Option(help=f"{KEEP_HELP} Default: as before.", min=1)] = None,
+    keep_snapshots: Annotated[int | None, typer.Option(help=f"{KEEP_HELP} Default: as before.", min=1)] = None,
     as_json: Annotated[bool, typer.Option("--json", help=SUMMARY_HELP)] = False,
     take_over: Annotated[bool, typer.Option("--take-over", help="If the run is still running, stop it first.")] = False,
     rewind: Annotated[
@@ -326,9 +326,9 @@ for watch in (watching.log, watching.report, watching.top, watching.web):
 
 @app.command()
 def doctor(
-    address: Annotated[Optional[str], typer.Argument(help="HOST:PORT[,HOST:PORT] of a run or a pool to check.")] = None,
-    token_file: Annotated[Optional[Path], typer.Option(help=watching.RUN_TOKEN_HELP)] = None,
-    tls: Annotated[Optional[str], typer.Option(help=TLS_HELP)] = None,
+    address: Annotated[str | None, typer.Argument(help="HOST:PORT[,HOST:PORT] of a run or a pool to check.")] = None,
+    token_file: Annotated[Path | None, typer.Option(help=watching.RUN_TOKEN_HELP)] = None,
+    tls: Annotated[str | None, typer.Option(help=TLS_HELP)] = None,
     runs: Annotated[Path, typer.Option(help="Folder that will hold the runs.")] = Path("runs"),
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object on stdout.")] = False,
 ) -> None:
@@ -347,8 +347,8 @@ def doctor(
 @app.command()
 def cert(
     folder: Annotated[Path, typer.Argument(help="Folder for the files; created if missing.")],
-    host: Annotated[Optional[list[str]], typer.Option(help=HOST_HELP)] = None,
-    node: Annotated[Optional[list[str]], typer.Option(help=NODE_HELP)] = None,
+    host: Annotated[list[str] | None, typer.Option(help=HOST_HELP)] = None,
+    node: Annotated[list[str] | None, typer.Option(help=NODE_HELP)] = None,
     days: Annotated[int, typer.Option(help="Days until the certificates expire.", min=1, max=3650)] = 90,
     renew: Annotated[bool, typer.Option("--renew", help="Extend all certificates in FOLDER. Their keys stay.")] = False,
 ) -> None:

@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Optional
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -43,9 +43,9 @@ def map_(
     fn: Annotated[str, typer.Argument(help=FN_HELP)],
     input: Annotated[str, typer.Argument(help=INPUT_HELP)],
     out: Annotated[Path, typer.Option(help=OUT_HELP)],
-    then: Annotated[Optional[str], typer.Option(help=THEN_HELP)] = None,
+    then: Annotated[str | None, typer.Option(help=THEN_HELP)] = None,
     require: Requires = None,
-    then_require: Annotated[Optional[list[str]], typer.Option(help=THEN_REQUIRE_HELP)] = None,
+    then_require: Annotated[list[str] | None, typer.Option(help=THEN_REQUIRE_HELP)] = None,
     batch: Annotated[int, typer.Option(help="How many records one task gets.", min=1)] = 64,
     batched: Annotated[bool, typer.Option("--batched", help=BATCHED_HELP)] = False,
     format: Annotated[str, typer.Option(help=FORMAT_HELP)] = "",
@@ -53,9 +53,9 @@ def map_(
     restart: Annotated[bool, typer.Option("--restart", help="Start over: delete the earlier output.")] = False,
     retry_failed: Annotated[bool, typer.Option("--retry-failed", help=RETRY_HELP)] = False,
     part_records: Annotated[int, typer.Option(help=PART_HELP, min=1)] = 100_000,
-    workers: Annotated[Optional[int], typer.Option(help=WORKERS_HELP, min=1)] = None,
-    to: Annotated[Optional[str], typer.Option("--on", help=TO_HELP)] = None,
-    token_file: Annotated[Optional[Path], typer.Option(help="A copy of the pool's token file. Only with --on.")] = None,
+    workers: Annotated[int | None, typer.Option(help=WORKERS_HELP, min=1)] = None,
+    to: Annotated[str | None, typer.Option("--on", help=TO_HELP)] = None,
+    token_file: Annotated[Path | None, typer.Option(help="A copy of the pool's token file. Only with --on.")] = None,
     tls: Tls = None,
     folder: Annotated[Path, typer.Option("--dir", help=FOLDER_HELP)] = POOL,
     as_json: AsJson = False,

@@ -12,7 +12,7 @@ import re
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Optional
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -39,34 +39,34 @@ def watch_tls(text: str | None) -> str | None:
 
 
 TO_HELP = "HOST:PORT of a pool on another machine; with a standby, HOST:PORT,HOST:PORT. Needs --token-file."
-To = Annotated[Optional[str], typer.Option("--to", help=TO_HELP)]
-TokenFile = Annotated[Optional[Path], typer.Option(help="A copy of the pool's token file. Only with --to.")]
-Tls = Annotated[Optional[str], typer.Option(help=TLS_HELP, callback=watch_tls)]
+To = Annotated[str | None, typer.Option("--to", help=TO_HELP)]
+TokenFile = Annotated[Path | None, typer.Option(help="A copy of the pool's token file. Only with --to.")]
+Tls = Annotated[str | None, typer.Option(help=TLS_HELP, callback=watch_tls)]
 Folder = Annotated[Path, typer.Option("--dir", help="Folder of a pool on this machine.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object on stdout.")]
 TAG_HELP = "What this machine has for all its tasks together, e.g. gpu=1. Repeat for more."
-Tags = Annotated[Optional[list[str]], typer.Option("--tag", help=TAG_HELP)]
+Tags = Annotated[list[str] | None, typer.Option("--tag", help=TAG_HELP)]
 REQUIRE_HELP = "How much of a worker's tag each task uses, e.g. gpu=1. Repeat for more."
-Requires = Annotated[Optional[list[str]], typer.Option("--require", help=REQUIRE_HELP)]
+Requires = Annotated[list[str] | None, typer.Option("--require", help=REQUIRE_HELP)]
 _OR = "Default: the value in @plesio.task, or"
-TaskQueue = Annotated[Optional[str], typer.Option(help=f"The pool's queue in which a task waits. {_OR} `default`.")]
+TaskQueue = Annotated[str | None, typer.Option(help=f"The pool's queue in which a task waits. {_OR} `default`.")]
 PRIORITY_HELP = f"Tasks with a higher priority start earlier. {_OR} 0."
-TaskPriority = Annotated[Optional[int], typer.Option(help=PRIORITY_HELP, min=-MAX_PRIORITY, max=MAX_PRIORITY)]
-TaskTimeout = Annotated[Optional[float], typer.Option(help=f"Time limit of one attempt. {_OR} 0: no limit.", min=0)]
+TaskPriority = Annotated[int | None, typer.Option(help=PRIORITY_HELP, min=-MAX_PRIORITY, max=MAX_PRIORITY)]
+TaskTimeout = Annotated[float | None, typer.Option(help=f"Time limit of one attempt. {_OR} 0: no limit.", min=0)]
 RETRIES_HELP = f"Number of retries for a task that raises or times out. {_OR} 0."
-TaskRetries = Annotated[Optional[int], typer.Option(help=RETRIES_HELP, min=0)]
+TaskRetries = Annotated[int | None, typer.Option(help=RETRIES_HELP, min=0)]
 MemoryMb = Annotated[int, typer.Option(help="Kill a slot's process that uses more MiB than this. 0: no limit.", min=0)]
 STORE_HELP = (
     "postgresql://USER@HOST:PORT/DATABASE: keep the journal in this database, so that a standby on another machine can "
     "take over. See docs/guides/standby.md."
 )
-StoreUrl = Annotated[Optional[str], typer.Option("--store", envvar="PLESIO_STORE", help=STORE_HELP)]
+StoreUrl = Annotated[str | None, typer.Option("--store", envvar="PLESIO_STORE", help=STORE_HELP)]
 Standby = Annotated[bool, typer.Option("--standby", help="With --store: take over when the leading machine fails.")]
 RANKS_HELP = "How many processes each learner has; they divide the model. See docs/guides/large-models.md."
 RANK_HELP = "With --ranks: start only this rank here, and the others with `plesio join`. Repeat for more."
-OwnRanks = Annotated[Optional[list[int]], typer.Option("--rank", help=RANK_HELP)]
+OwnRanks = Annotated[list[int] | None, typer.Option("--rank", help=RANK_HELP)]
 FRAGMENT_HELP = "A copy of RUN/synchronizer-token: also synchronize the fragments of this machine's ranks here."
-SynchronizerToken = Annotated[Optional[Path], typer.Option(help=FRAGMENT_HELP)]
+SynchronizerToken = Annotated[Path | None, typer.Option(help=FRAGMENT_HELP)]
 
 
 def pool_command(command: Callable[..., None]) -> Callable[..., None]:

@@ -9,7 +9,7 @@ import shutil
 import socket
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Optional
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -30,12 +30,12 @@ SSH_HELP = "With --hosts: the SSH command, e.g. 'ssh -p 2222 -i key'."
 PYTHON_HELP = "With --hosts: their Python. Default: the same path as here if it exists there, otherwise python3."
 TLS_HELP = "CERT,KEY,CA: with --tls, the files for the workers of --hosts or --ray, as paths on their machines."
 
-RayWorkers = Annotated[Optional[int], typer.Option("--ray", help=RAY_HELP, min=1)]
+RayWorkers = Annotated[int | None, typer.Option("--ray", help=RAY_HELP, min=1)]
 GpusPerWorker = Annotated[float, typer.Option(help=GPUS_HELP, min=0)]
-Hosts = Annotated[Optional[str], typer.Option(help=HOSTS_HELP)]
-Ssh = Annotated[Optional[str], typer.Option(help=SSH_HELP)]
-HostsPython = Annotated[Optional[str], typer.Option(help=PYTHON_HELP)]
-WorkerTls = Annotated[Optional[str], typer.Option(help=TLS_HELP)]
+Hosts = Annotated[str | None, typer.Option(help=HOSTS_HELP)]
+Ssh = Annotated[str | None, typer.Option(help=SSH_HELP)]
+HostsPython = Annotated[str | None, typer.Option(help=PYTHON_HELP)]
+WorkerTls = Annotated[str | None, typer.Option(help=TLS_HELP)]
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Optional
+from typing import Annotated
 
 import typer
 
@@ -63,10 +63,10 @@ SyncOption = Annotated[Sync, typer.Option(help=SYNC_HELP)]
 
 
 def up(
-    listen: Annotated[Optional[str], typer.Option(help=LISTEN_HELP)] = None,
+    listen: Annotated[str | None, typer.Option(help=LISTEN_HELP)] = None,
     folder: Annotated[Path, typer.Option("--dir", help="Folder for the pool's journal, token and logs.")] = POOL,
-    workers: Annotated[Optional[int], typer.Option(help=UP_WORKERS_HELP, min=0)] = None,
-    token_file: Annotated[Optional[Path], typer.Option(help=TOKEN_HELP)] = None,
+    workers: Annotated[int | None, typer.Option(help=UP_WORKERS_HELP, min=0)] = None,
+    token_file: Annotated[Path | None, typer.Option(help=TOKEN_HELP)] = None,
     tls: Tls = None,
     sync: SyncOption = Sync.normal,
     store: StoreUrl = None,
@@ -75,7 +75,7 @@ def up(
     tag: Tags = None,
     order: Annotated[str, typer.Option(help=ORDER_HELP)] = "aging",
     placement: Annotated[str, typer.Option(help=PLACEMENT_HELP)] = "rate-aware",
-    http: Annotated[Optional[str], typer.Option(help=HTTP_HELP)] = None,
+    http: Annotated[str | None, typer.Option(help=HTTP_HELP)] = None,
     web: page.Web = False,
     web_listen: page.WebListen = None,
     hosts: placers.Hosts = None,
@@ -104,12 +104,12 @@ def up(
 def worker(
     address: Annotated[str, typer.Option("--join", help="HOST:PORT of the pool; with a standby, HOST:PORT,HOST:PORT.")],
     token_file: Annotated[Path, typer.Option(help="A copy of the pool's token file.")],
-    slots: Annotated[Optional[int], typer.Option(help=WORKERS_HELP, min=1)] = None,
+    slots: Annotated[int | None, typer.Option(help=WORKERS_HELP, min=1)] = None,
     tag: Tags = None,
-    name: Annotated[Optional[str], typer.Option(help=NAME_HELP)] = None,
+    name: Annotated[str | None, typer.Option(help=NAME_HELP)] = None,
     memory_mb: MemoryMb = 0,
     tls: Tls = None,
-    module: Annotated[Optional[list[str]], typer.Option("--import", help=IMPORT_HELP)] = None,
+    module: Annotated[list[str] | None, typer.Option("--import", help=IMPORT_HELP)] = None,
     runs: Annotated[Path, typer.Option(help="Folder for the logs.")] = Path("runs"),
 ) -> None:
     """Run tasks for a pool on another machine, until Ctrl-C.
@@ -125,7 +125,7 @@ def worker(
 
 def submit(
     fn: Annotated[str, typer.Argument(help="package.module:function, or path/to/script.py:function.")],
-    arg: Annotated[Optional[list[str]], typer.Argument(help=ARG_HELP)] = None,
+    arg: Annotated[list[str] | None, typer.Argument(help=ARG_HELP)] = None,
     kwargs: Annotated[str, typer.Option(help="Keyword arguments, as a JSON object.")] = "{}",
     queue: TaskQueue = None,
     priority: TaskPriority = None,

@@ -6,7 +6,7 @@ import json
 import math
 import sys
 import time
-from typing import TYPE_CHECKING, Annotated, Any, Optional
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -29,9 +29,9 @@ POLL_S, SAY_S = 0.1, 3.0
 MANY = 1000  # how many messages `get --count 0` requests at a time
 Name = Annotated[str, typer.Argument(help="Name of the queue.")]
 Capacity = Annotated[
-    Optional[int], typer.Option(help="How many tasks can wait in the queue. Clients that submit more must wait.", min=1)
+    int | None, typer.Option(help="How many tasks can wait in the queue. Clients that submit more must wait.", min=1)
 ]
-Rate = Annotated[Optional[float], typer.Option(help="How many tasks can start in a second. 0: no limit.", min=0)]
+Rate = Annotated[float | None, typer.Option(help="How many tasks can start in a second. 0: no limit.", min=0)]
 
 
 @app.command(name="set")
@@ -125,7 +125,7 @@ def rm(
 def put(
     client: Client,
     name: Name,
-    value: Annotated[Optional[list[str]], typer.Argument(help=VALUE_HELP)] = None,
+    value: Annotated[list[str] | None, typer.Argument(help=VALUE_HELP)] = None,
     priority: Annotated[int, typer.Option(help="Messages with a higher priority are taken first.")] = 0,
     as_json: AsJson = False,
 ) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Optional
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -67,7 +67,7 @@ def resume(client: Client, name: Name, as_json: AsJson = False) -> None:
 def fetch(
     client: Client,
     name: Name,
-    out: Annotated[Optional[Path], typer.Option(help="Folder to copy to. Default: runs/NAME.")] = None,
+    out: Annotated[Path | None, typer.Option(help="Folder to copy to. Default: runs/NAME.")] = None,
     as_json: AsJson = False,
 ) -> None:
     """Copy the files of a run (model, report, journal, logs) to this machine."""

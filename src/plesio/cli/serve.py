@@ -7,7 +7,7 @@ import json
 import random
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, BinaryIO, Literal, Optional
+from typing import TYPE_CHECKING, Annotated, BinaryIO, Literal
 
 import typer
 
@@ -52,12 +52,12 @@ def serve(
         str, typer.Option(help="HOST:PORT for HTTP. 0.0.0.0:8000 admits other machines.")
     ] = "127.0.0.1:8000",
     name: Annotated[
-        Optional[str], typer.Option(help="The model's name in requests. Default: the end of MODEL.")
+        str | None, typer.Option(help="The model's name in requests. Default: the end of MODEL.")
     ] = None,
     tokenizer: Annotated[str, typer.Option(help=TOKENIZER_HELP)] = "",
     follow: Annotated[str, typer.Option(help=FOLLOW_HELP)] = "",
     follow_token_file: Annotated[
-        Optional[Path], typer.Option(help="A copy of RUN/follow-token, for HOST:PORT.")
+        Path | None, typer.Option(help="A copy of RUN/follow-token, for HOST:PORT.")
     ] = None,
     follow_tls: Annotated[str, typer.Option(help="CERT,KEY,CA for a run with TLS, if --follow is its HOST:PORT.")] = "",
     on_update: Annotated[Literal["finish", "restart"], typer.Option(help=UPDATE_HELP)] = "finish",
@@ -65,16 +65,16 @@ def serve(
     prune: Annotated[
         float, typer.Option(help="Set this share of each layer's weights to zero, smallest first.", min=0, max=0.99)
     ] = 0.0,
-    samples: Annotated[Optional[Path], typer.Option(help=SAMPLES_HELP)] = None,
+    samples: Annotated[Path | None, typer.Option(help=SAMPLES_HELP)] = None,
     engine: Annotated[Literal["builtin", "vllm"], typer.Option(help="What generates text.")] = "builtin",
     batch_tokens: Annotated[int, typer.Option(help="The most tokens in a batch, padding included.", min=1)] = 2048,
     max_batch: Annotated[int, typer.Option(help="The most records or generations in a batch.", min=1)] = 64,
     max_queue: Annotated[int, typer.Option(help="Limit on unfinished requests; more get HTTP 429.", min=1)] = 512,
-    to: Annotated[Optional[str], typer.Option("--on", help=ON_HELP)] = None,
-    token_file: Annotated[Optional[Path], typer.Option(help="A copy of the pool's token file. Only with --on.")] = None,
+    to: Annotated[str | None, typer.Option("--on", help=ON_HELP)] = None,
+    token_file: Annotated[Path | None, typer.Option(help="A copy of the pool's token file. Only with --on.")] = None,
     require: Requires = None,
     priority: Annotated[int, typer.Option(help=PRIORITY_HELP, min=-MAX_PRIORITY, max=MAX_PRIORITY)] = MAX_PRIORITY,
-    tls: Annotated[Optional[str], typer.Option(help=TLS_HELP, callback=watch_tls)] = None,
+    tls: Annotated[str | None, typer.Option(help=TLS_HELP, callback=watch_tls)] = None,
     folder: Annotated[Path, typer.Option("--dir", help="Folder for the logs and the file api-key.")] = Path(
         "runs/serve"
     ),

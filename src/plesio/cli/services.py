@@ -6,7 +6,7 @@ import contextlib
 import signal
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Optional
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -84,7 +84,7 @@ def pool(
 def runs(
     target: Annotated[str, typer.Argument(help=RUNS_HELP)] = "runs",
     listen: Listen = "127.0.0.1:7791",
-    token_file: Annotated[Optional[Path], typer.Option(help="The run's token file. Needed with HOST:PORT.")] = None,
+    token_file: Annotated[Path | None, typer.Option(help="The run's token file. Needed with HOST:PORT.")] = None,
     tls: Tls = None,
 ) -> None:
     """Serve the metrics of training runs, until Ctrl-C.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Annotated, Any, Optional
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -89,7 +89,7 @@ def cancel(client: Client, names: Names, as_json: AsJson = False) -> None:
 @pool_command
 def retry(
     client: Client,
-    names: Annotated[Optional[list[str]], typer.Argument(help="Names of tasks, e.g. 3-17.")] = None,
+    names: Annotated[list[str] | None, typer.Argument(help="Names of tasks, e.g. 3-17.")] = None,
     every: Annotated[bool, typer.Option("--all", help="Retry all dead letters, except those of maps and runs.")] = False,
     matching: Annotated[str, typer.Option(help="Like --all, but only if the function or error contains this text.")] = "",
     as_json: AsJson = False,

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import math
 import struct
-import sys
 from collections.abc import Iterator, Sequence
+from compression import zstd as zstd
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
@@ -23,11 +23,6 @@ from plesio.codecs.packets import VERSION, Packet, checked_parts, dtype_of, pars
 from plesio.codecs.reading import accumulate, decode, is_finite
 from plesio.codecs.stage_format import Payload, Shape
 from plesio.errors import CodecError
-
-if sys.version_info >= (3, 14):
-    from compression import zstd as zstd
-else:
-    from backports import zstd as zstd
 
 # A packet is refused if its pieces decompress to more than the size of the tensor and these extra bytes.
 EXTRA_PIECE_BYTES = 512  # extra bytes allowed per piece, for its header

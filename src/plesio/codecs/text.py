@@ -10,7 +10,6 @@ import dataclasses
 import re
 from collections.abc import Callable
 from fractions import Fraction
-from typing import TypeVar
 
 from plesio import registry
 from plesio.codecs.base import Codec, Stage
@@ -20,7 +19,6 @@ from plesio.codecs.stochastic import Stochastic
 from plesio.errors import UserError
 
 _TERM = re.compile(r"(\w+)\s*(?:\((.*)\))?", re.ASCII | re.DOTALL)
-N = TypeVar("N")
 
 
 def parse(text: str) -> Codec:
@@ -112,7 +110,7 @@ def _int_or_fraction(word: str) -> int | Fraction:
     return int(found) if found.denominator == 1 else found
 
 
-def _number(word: str, text: str, kind: Callable[[str], N]) -> N:
+def _number[N](word: str, text: str, kind: Callable[[str], N]) -> N:
     try:
         return kind(word)
     except (ValueError, ZeroDivisionError):

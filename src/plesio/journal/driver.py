@@ -7,7 +7,7 @@ import contextlib
 import os
 import socket
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from plesio.core.failure_detector import Heartbeats, StallGuard
 from plesio.errors import InternalError
@@ -16,14 +16,8 @@ from plesio.journal.lease import Candidate
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.005, 0.25  # the shortest and the longest time between two calls of `tick_due`
 
-T = TypeVar("T")
-Durable = TypeVar("Durable")
-Stimulus = TypeVar("Stimulus")
-Fact = TypeVar("Fact")
-Effect = TypeVar("Effect")
 
-
-class CoreState(Protocol[Durable]):
+class CoreState[Durable](Protocol):
     """The state of a core. After a restart, `durable` is restored from the journaled facts; the rest is forgotten."""
 
     durable: Durable
@@ -32,7 +26,7 @@ class CoreState(Protocol[Durable]):
         """Return the heartbeats of all processes that the coordinator watches."""
 
 
-class CoreDriver(Generic[Durable, Stimulus, Fact, Effect]):
+class CoreDriver[Durable, Stimulus, Fact, Effect]:
     """Runs a core for a coordinator, real or simulated. Owned by the coordinator's event loop.
 
     If a coordinator is killed before it carries out all effects, the next one derives missing effects from the facts.
@@ -133,7 +127,7 @@ async def run_until(stopping: asyncio.Event, *loops: Coroutine[Any, Any, None]) 
         task.result()
 
 
-def run_inline(work: Coroutine[Any, Any, T]) -> T:
+def run_inline[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never waits, such as a call of a store on this machine, and return its result."""
     try:
         work.send(None)

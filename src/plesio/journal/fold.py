@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
-Fact = TypeVar("Fact")
-State = TypeVar("State")
 
-
-class Fold(Generic[Fact, State]):
+class Fold[Fact, State]:
     """Describes how the facts of one core change its state, and how facts and state are encoded.
 
     `freeze`: turns the state into an object of the type `saved`, which msgpack can encode. `thaw`: turns it back.

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Generic
 
 import msgspec
 
 from plesio.errors import StoreError, UserError
-from plesio.journal.fold import Fact, Fold, State
+from plesio.journal.fold import Fold
 from plesio.journal.leadership import Head
 from plesio.journal.lease import Candidate, LeaderLease, wait_for_store, wait_to_lead
 from plesio.journal.store import Store
@@ -23,7 +22,7 @@ MAX_SNAPSHOT_BYTES = 900 << 20  # SQLite and PostgreSQL accept no blob of a giga
 PAGE = 1000  # how many batches a standby reads at a time
 BUSY_BYTES_PER_S = 10e6  # the leader extends its lease according to this rate before it works on its whole state
 
-Batch = tuple[int, float, list[Fact]]  # facts that were committed together: (number of their blob, unix time, facts)
+type Batch[Fact] = tuple[int, float, list[Fact]]  # facts committed together: (number of their blob, unix time, facts)
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -41,7 +40,7 @@ class Compaction:
     history: int = 0  # batches that a snapshot replaces are deleted after this many further snapshots
 
 
-class Journal(Generic[Fact, State]):
+class Journal[Fact, State]:
     """Reads a store, and writes to it after `open` has made this process the leader. `seq` is the newest batch's number."""
 
     def __init__(self, store: Store, fold: Fold[Fact, State], compaction: Compaction | None = None) -> None:

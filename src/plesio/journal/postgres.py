@@ -280,4 +280,5 @@ class PostgresStore:
         return head
 
     async def _run(self, statement: str, **values: Any) -> Rows:
-        return await self._session.run(statement, **{"name": self.name, "holder": self._own.holder} | values)
+        values = {"name": self.name, "holder": self._own.holder} | values
+        return await self._session.run(statement, **values)

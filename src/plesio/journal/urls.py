@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Literal
+from typing import Literal, cast
 from urllib.parse import quote, unquote, urlsplit
 
 from plesio import extras, permissions, registry
@@ -28,13 +28,10 @@ def open_store(url: str | Path, name: str = "", sync: Literal["normal", "full"] 
 
     A database holds many journals. `?journal=NAME` in the URL chooses one; the default is `name`.
     """
-    store: Store
     if "://" not in str(url):
-        store = registry.STORES.load("sqlite")(url, sync)
-    else:
-        check_url(str(url))
-        store = registry.STORES.load("postgres")(*split_name(str(url), name))
-    return store
+        return cast(Store, registry.STORES.load("sqlite")(url, sync))
+    check_url(str(url))
+    return cast(Store, registry.STORES.load("postgres")(*split_name(str(url), name)))
 
 
 def check_url(url: str) -> None:

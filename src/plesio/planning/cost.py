@@ -10,15 +10,13 @@ import functools
 import inspect
 import math
 from collections.abc import Callable, Sequence
-from typing import ParamSpec
 
 from plesio.errors import UserError
 
-P = ParamSpec("P")
 _POSITIVE = ("per_s", "nodes", "shards", "servers", "group", "workers", "mtbf_s", "interval_s", "factor", "load")
 
 
-def _checked(formula: Callable[P, float]) -> Callable[P, float]:
+def _checked[**P](formula: Callable[P, float]) -> Callable[P, float]:
     """Refuse negative numbers, and zero for rates and counts."""
     signature = inspect.signature(formula)
 

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from plesio.journal.driver import run_inline
 from plesio.journal.fold import Fold
 from plesio.journal.journal import Journal
 from plesio.journal.memory import MemoryStore
 
-Fact = TypeVar("Fact")
-State = TypeVar("State")
 
-
-class SimJournal(MemoryStore, Generic[Fact, State]):
+class SimJournal[Fact, State](MemoryStore):
     """A store in memory that outlives its coordinator, as a disk does. `on_commit`: called with the facts of each commit."""
 
     def __init__(self, fold: Fold[Fact, State], on_commit: Callable[[list[Fact]], None]) -> None:

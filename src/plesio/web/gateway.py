@@ -13,7 +13,7 @@ from collections.abc import Callable
 from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from fastapi import Request
 
@@ -25,8 +25,6 @@ from plesio.pool.core.options import MESSAGE, id_of
 from plesio.pool.exceptions import reported
 from plesio.web.problems import Refusal, unavailable
 from plesio.web.unacknowledged import UnacknowledgedMessages
-
-T = TypeVar("T")
 
 ANSWER_S = 10.0  # how long the pool may take to answer, for example because it restarts
 THREADS = 16
@@ -77,11 +75,11 @@ class Gateway:
 
     # -- queries and commands
 
-    async def call(self, function: Callable[..., T], *args: Any) -> T:
+    async def call[T](self, function: Callable[..., T], *args: Any) -> T:
         """Call a blocking function in a thread. Raises a Refusal, with status 503 if that takes too long."""
         return await self._result(self._loop.run_in_executor(self._threads, function, *args))
 
-    async def _result(self, work: asyncio.Future[T]) -> T:
+    async def _result[T](self, work: asyncio.Future[T]) -> T:
         try:
             return await asyncio.wait_for(work, ANSWER_S + 1.0)
         except TimeoutError:

@@ -55,8 +55,7 @@ def configure(app: Guard, listener: HttpListener, tls: str, **options: Any) -> u
 
 def _ignore_invalid_server_name(error: Any, report: Callable[[Any], object] = sys.unraisablehook) -> None:
     """Python refuses a client that sends a server name outside of ASCII, but it would also print a traceback."""
-    is_name = isinstance(error.object, bytes) or "servername" in str(error.err_msg)  # the second is for Python 3.14
-    if not (error.exc_type is UnicodeDecodeError and is_name):
+    if not (error.exc_type is UnicodeDecodeError and "servername" in str(error.err_msg)):
         report(error)
 
 

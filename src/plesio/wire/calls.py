@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -25,11 +25,9 @@ BODY_BYTES = 1 << 20
 Buffer = bytes | memoryview
 Handler = Callable[["CallLink", Any, Buffer], Awaitable[Buffer]]
 OnNote = Callable[[Any, Buffer], None]
-T = TypeVar("T")
-R = TypeVar("R")
 
 
-class CallFrame(msgspec.Struct, Generic[T], frozen=True, array_like=True):
+class CallFrame[T](msgspec.Struct, frozen=True, array_like=True):
     """A request, or the reply to the request with this number. Number 0 gets no reply: it is a heartbeat or a note."""
 
     number: int
@@ -161,7 +159,7 @@ async def connect(
     return link
 
 
-async def in_window(work: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
+async def in_window[T, R](work: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
     """Do the work for all items, for up to WINDOW at once. If one fails, cancel the others and raise its error."""
     room = asyncio.Semaphore(WINDOW)
 

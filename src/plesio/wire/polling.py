@@ -11,9 +11,6 @@ import os
 import selectors
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 SELECT_POLL_S = 0.0003
 FAILURE_WEIGHT = 3  # a poll that finds nothing raises the failure score by this; any other poll lowers it by 1
@@ -21,7 +18,7 @@ MOST_FAILURES = 9  # the failure score does not rise above this, even if no poll
 SKIPPED = 32  # how many polls are skipped after one that leaves the failure score above FAILURE_WEIGHT
 
 
-def poll(check: Callable[[], T], for_s: float) -> T | None:
+def poll[T](check: Callable[[], T], for_s: float) -> T | None:
     """Call `check` until it returns a true value, and return that value. After `for_s` seconds, give up: return None."""
     until_s = time.perf_counter() + for_s
     while True:
@@ -39,7 +36,7 @@ class AdaptivePoller:
     def __init__(self) -> None:
         self._failures = self._skip = 0
 
-    def poll(self, check: Callable[[], T], for_s: float) -> T | None:
+    def poll[T](self, check: Callable[[], T], for_s: float) -> T | None:
         """Do what the function `poll` does. But if it has mostly returned None, return None at once in most calls."""
         if self._skip:
             self._skip -= 1

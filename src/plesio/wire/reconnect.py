@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from plesio.errors import AccessRefused, ProtocolRefused, UnknownMessage, WireError
 from plesio.wire import channel as wire
@@ -20,9 +19,6 @@ from plesio.wire.tls import Tls
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
 UNKNOWN_MESSAGES = 3  # a peer gives up after this many connections in a row have ended with a message that it cannot read
-
-Connection = TypeVar("Connection")
-Result = TypeVar("Result")
 
 
 class ReconnectPauses:
@@ -96,7 +92,7 @@ async def keep_connected(
         await asyncio.sleep(min(pauses.next_s(), PROBE_S if is_list(host) else LONGEST_PAUSE_S))  # a standby leads soon
 
 
-def connect_and_serve(
+def connect_and_serve[Connection, Result](
     connect: Callable[[], Connection], serve: Callable[[Connection], Result], on_lost: Callable[[Exception], None],
     accepted: bool = False,
 ) -> Result:  # fmt: skip

@@ -30,10 +30,10 @@ LINK = LinkMeasurement(
 @pytest.mark.parametrize(
     ("check", "state"),
     [
-        (c.python((3, 11, 0)), "ok"),
-        (c.python((3, 10, 9)), "failed"),
+        (c.python((3, 14, 0)), "ok"),
+        (c.python((3, 13, 9)), "failed"),
         (c.torch("2.13.0+cpu", 2, ""), "ok"),
-        (c.torch("2.3.1", 2, ""), "warning"),
+        (c.torch("2.8.1", 2, ""), "warning"),
         (c.torch("", 0, "cannot be imported: no"), "failed"),
         (c.cores(8, None, ""), "ok"),
         (c.cores(8, 1.5, "1"), "warning"),

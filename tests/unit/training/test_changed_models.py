@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
+from torch.jit._script import script as jit_script  # its public name ended with torch 2.16
 from torch.nn.utils import parametrizations, prune
 from torchdata.stateful_dataloader import StatefulDataLoader
 from transformers import BertConfig, BertForSequenceClassification, BertModel
@@ -109,7 +110,7 @@ def test_a_model_that_only_contains_one_of_transformers_gets_no_config_json() ->
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_the_samples_of_a_scripted_model_are_counted() -> None:
-    model = torch.jit.script(nn.Linear(2, 1))
+    model = jit_script(nn.Linear(2, 1))
     script = PreparedScript(Engine(Dealer(), 0), [model], [torch.optim.SGD(model.parameters())], 0, False)  # type: ignore
     model(torch.ones(3, 2))
     assert script.samples == 3

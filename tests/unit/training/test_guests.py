@@ -99,7 +99,8 @@ def test_a_guests_push_that_cannot_be_merged_does_not_end_the_run(kind: Any, set
     def merged(name: str) -> list[Any]:
         run, parameter = HeldPushes("async"), torch.zeros(1, 2)
         for options in settings:
-            assert run.push(name, 0.0, rule=rule_of([kind([parameter], **options)], [parameter]))
+            (optimizer := kind([parameter])).param_groups[0].update(options)  # the constructor would check them
+            assert run.push(name, 0.0, rule=rule_of([optimizer], [parameter]))
         run.merge()
         return run.told
 

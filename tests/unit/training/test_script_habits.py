@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from torch.jit._script import script as jit_script  # its public name ended with torch 2.16
 from torch.utils.data import DataLoader, DistributedSampler
 
 from plesio.errors import UserError
@@ -54,7 +55,7 @@ def test_torchscript_compiles_a_prepared_model_and_its_copy() -> None:
     learner, x = Learner(Dealer(), 0), torch.ones(1, 1)
     learner.script.loads = False
     for model in (learner.model, copy.deepcopy(learner.model)):
-        assert torch.jit.script(model)(x).shape == (1, 1)
+        assert jit_script(model)(x).shape == (1, 1)
     learner.model(x)
     assert learner.script.samples == 1
 

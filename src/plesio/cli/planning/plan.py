@@ -6,7 +6,7 @@ import re
 import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Optional
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 import typer
@@ -27,22 +27,22 @@ TO_HELP = "HOST:PORT of a run on another machine. Measure the link to it, instea
 TOKENS_HELP = "How many tokens the run trains on, such as 2e9. Default: those of 10,000 steps of each machine."
 STEP_HELP = "Seconds of one step on one machine. With --serve: of one call of the model for one request."
 ROW_HELP = "With --serve: the seconds that each further request adds to a call."
-Number = Optional[float]
+Number = float | None
 USUAL_STEPS, USUAL_MBPS, USUAL_NODES = 10_000, 100.0, 2
 
 
 def plan(
-    file: Annotated[Optional[Path], typer.Argument(help=FILE_HELP, show_default=False)] = None,
+    file: Annotated[Path | None, typer.Argument(help=FILE_HELP, show_default=False)] = None,
     probe: Annotated[str, typer.Option(help=PROBE_HELP)] = "",
     params: Annotated[Number, typer.Option(help="The number of the model's parameters, such as 1.2e9.")] = None,
     step_s: Annotated[Number, typer.Option(help=STEP_HELP)] = None,
-    step_tokens: Annotated[Optional[int], typer.Option(help="Tokens in one step of one machine. Default: 8192.")] = None,
+    step_tokens: Annotated[int | None, typer.Option(help="Tokens in one step of one machine. Default: 8192.")] = None,
     tokens: Annotated[Number, typer.Option(help=TOKENS_HELP)] = None,
-    nodes: Annotated[Optional[int], typer.Option(help="How many equal machines there are. Default: 2.")] = None,
+    nodes: Annotated[int | None, typer.Option(help="How many equal machines there are. Default: 2.")] = None,
     mbps: Annotated[Number, typer.Option(help="Mbit/s of each machine's link. Default: 100.")] = None,
     latency_ms: Annotated[Number, typer.Option(help="One way between two machines. Default: 1.")] = None,
     to: Annotated[str, typer.Option(help=TO_HELP)] = "",
-    token_file: Annotated[Optional[Path], typer.Option(help="With --to: a copy of the run's token file.")] = None,
+    token_file: Annotated[Path | None, typer.Option(help="With --to: a copy of the run's token file.")] = None,
     tls: Tls = None,
     watts: Annotated[Number, typer.Option(help="The power of a machine that computes. Default: 300.")] = None,
     price: Annotated[Number, typer.Option(help="The price of one machine for one hour.")] = None,

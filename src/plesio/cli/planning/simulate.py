@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from pathlib import Path
-from typing import Annotated, Optional
+from typing import Annotated
 
 import typer
 from msgspec.structs import replace
@@ -22,12 +22,12 @@ SAY_S = 30.0
 
 
 def simulate(
-    file: Annotated[Optional[Path], typer.Argument(help=FILE_HELP, show_default=False)] = None,
-    seed: Annotated[Optional[int], typer.Option(help=SEED_HELP, min=0)] = None,
+    file: Annotated[Path | None, typer.Argument(help=FILE_HELP, show_default=False)] = None,
+    seed: Annotated[int | None, typer.Option(help=SEED_HELP, min=0)] = None,
     strategy: Annotated[str, typer.Option(help="Replaces the file's strategy.")] = "",
     codec: Annotated[str, typer.Option(help="Replaces the file's codec.")] = "",
-    trace: Annotated[Optional[Path], typer.Option(help="Write the timeline to this file, for ui.perfetto.dev.")] = None,
-    picture: Annotated[Optional[Path], typer.Option(help="Draw the timeline into this SVG file.")] = None,
+    trace: Annotated[Path | None, typer.Option(help="Write the timeline to this file, for ui.perfetto.dev.")] = None,
+    picture: Annotated[Path | None, typer.Option(help="Draw the timeline into this SVG file.")] = None,
     hunt: Annotated[bool, typer.Option("--hunt", help=HUNT_HELP)] = False,
     faults: Annotated[float, typer.Option(help="With --hunt: how many faults to inject.", min=1, max=1e12)] = 20_000,
     first_seed: Annotated[int, typer.Option(help="With --hunt: the first seed.", min=0)] = 0,

@@ -6,7 +6,7 @@ import contextlib
 import os
 import tempfile
 from pathlib import Path
-from typing import Annotated, Optional
+from typing import Annotated
 
 import typer
 
@@ -27,8 +27,8 @@ READ_ONLY_HELP = "The link permits only watching, and not retrying or cancelling
 
 def log(
     where: Annotated[str, typer.Argument(metavar="FOLDER", help="Folder of a run or a pool, or URL of a run.")],
-    task: Annotated[Optional[str], typer.Option(help="For a pool: only the events of this task, e.g. 3-17.")] = None,
-    at: Annotated[Optional[str], typer.Option(help=AT_HELP)] = None,
+    task: Annotated[str | None, typer.Option(help="For a pool: only the events of this task, e.g. 3-17.")] = None,
+    at: Annotated[str | None, typer.Option(help=AT_HELP)] = None,
 ) -> None:
     """Print what happened in a run or a pool, one line for each event.
 
@@ -65,9 +65,9 @@ def report(folder: Annotated[str, typer.Argument(help="Folder or URL of the run.
 
 def top(
     target: Annotated[
-        Optional[str], typer.Argument(help="HOST:PORT or folder of a run. Default: the newest run.")
+        str | None, typer.Argument(help="HOST:PORT or folder of a run. Default: the newest run.")
     ] = None,
-    token_file: Annotated[Optional[Path], typer.Option(help=RUN_TOKEN_HELP)] = None,
+    token_file: Annotated[Path | None, typer.Option(help=RUN_TOKEN_HELP)] = None,
     tls: Tls = None,
     runs: Annotated[Path, typer.Option(help="Folder that holds all runs.")] = Path("runs"),
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per update.")] = False,
@@ -85,8 +85,8 @@ def top(
 
 def web(
     folder: Annotated[Path, typer.Argument(help="A folder of runs, or the folder of one run or pool.")] = Path("runs"),
-    listen: Annotated[Optional[str], typer.Option(help=page.LISTEN_HELP)] = None,
-    tls: Annotated[Optional[str], typer.Option(help=HTTPS_HELP, callback=watch_tls)] = None,
+    listen: Annotated[str | None, typer.Option(help=page.LISTEN_HELP)] = None,
+    tls: Annotated[str | None, typer.Option(help=HTTPS_HELP, callback=watch_tls)] = None,
     link: Annotated[bool, typer.Option("--link", help=LINK_HELP)] = False,
     read_only: Annotated[bool, typer.Option("--read-only", help=READ_ONLY_HELP)] = False,
     as_json: AsJson = False,

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any, Optional
+from typing import Annotated, Any
 from urllib.parse import urlencode
 
 import msgspec
@@ -39,7 +39,7 @@ WAIT_VARIABLE = "PLESIO_PAGE_WAIT_S"  # replaces PageSettings.open_s
 LISTEN_HELP = "[HOST:]PORT of the live page. Default: 127.0.0.1:7770, or another port if that is in use."
 WEB_HELP = "Show a live page in the browser; see docs/guides/live-page.md. Needs `pip install 'plesio\\[http]'`."
 Web = Annotated[bool, typer.Option("--web", help=WEB_HELP)]
-WebListen = Annotated[Optional[str], typer.Option(help=f"{LISTEN_HELP} Implies --web.")]
+WebListen = Annotated[str | None, typer.Option(help=f"{LISTEN_HELP} Implies --web.")]
 
 
 class RunningPage(msgspec.Struct, frozen=True):

@@ -94,7 +94,7 @@ def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
         return {key: _mean([value[key] for value in values], weights) for key in first}
     if isinstance(first, list | tuple):
         return [_mean(parts, weights) for parts in zip(*values, strict=True)]
-    mean = sum(_wide(value) * weight for value, weight in zip(values, weights, strict=True)) / sum(weights)
+    mean: Any = sum(_wide(value) * weight for value, weight in zip(values, weights, strict=True)) / sum(weights)
     if (array := next((value for value in values if hasattr(value, "dtype")), None)) is None:
         return mean
     dtype = (array / 1).dtype  # the mean of integers is no integer

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from numbers import Real
 from pathlib import Path
 from types import FunctionType, ModuleType
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 from msgspec.structs import replace
 
@@ -23,18 +23,17 @@ from plesio.pool.exceptions import class_names
 from plesio.pool.worker import command_line, modules, sources
 
 ExceptionClasses = type[BaseException] | tuple[type[BaseException], ...]
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 @overload
-def task(function: F, /) -> F: ...
+def task[F: Callable[..., Any]](function: F, /) -> F: ...
 @overload
-def task(
+def task[F: Callable[..., Any]](
     *, queue: str = ..., priority: int = ..., timeout_s: float = ..., retries: int = ...,
     retry_for: ExceptionClasses = ..., backoff_s: float = ..., requires: dict[str, float] | None = ...,
     yields_s: float = ..., run: Literal["process", "thread"] = ...,
 ) -> Callable[[F], F]: ...  # fmt: skip
-def task(
+def task[F: Callable[..., Any]](
     function: F | None = None,
     /,
     *,

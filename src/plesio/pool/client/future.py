@@ -292,10 +292,7 @@ def in_loop(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args:
 
 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:
-    """Wait until the event is set. Set it after `timeout` seconds.
-
-    Python 3.11's `wait_for` can swallow a cancellation. Before 3.11.3, `asyncio.timeout` fails in a cancelled task.
-    """
+    """Wait until the event is set. Set it after `timeout` seconds."""
     timer = None if timeout is None else asyncio.get_running_loop().call_later(timeout, event.set)
     try:
         await event.wait()

@@ -7,7 +7,7 @@ in their original order. Every request has a number, by which the pool recognize
 from __future__ import annotations
 
 from numbers import Integral
-from typing import Any, TypeVar
+from typing import Any
 
 from plesio.pool.core.effects import LOST, WRONG, GrantLock, RejectRequest, SendReply
 from plesio.pool.core.lock_table import LEASE_S
@@ -17,7 +17,6 @@ from plesio.pool.core.stimuli import AccessValue, AckReplies, Acquire, Release, 
 REPLIES_PER_ACK = 100  # after this many replies, the client acknowledges them all with one message
 LockRequest = Acquire | Release | AccessValue
 Outcome = GrantLock | SendReply | RejectRequest
-R = TypeVar("R", Acquire, Release, AccessValue)
 
 
 class ClientLocks:
@@ -59,7 +58,7 @@ class ClientLocks:
         self._newest += 1
         return self._newest
 
-    def _await(self, request: R) -> R:
+    def _await[R: (Acquire, Release, AccessValue)](self, request: R) -> R:
         self._awaited.add(request.number)
         self._unanswered[request.number] = request  # last, so that Ctrl-C leaves no request that its caller does not know
         return request

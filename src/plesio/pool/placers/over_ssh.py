@@ -23,7 +23,7 @@ ADVICE = {  # words in an error of ssh or of the host -> what the user can do
     "Host key verification failed": "run `ssh {host}` once, and check the host's key",
     "No module named 'plesio": "install this version of plesio on {host}, or choose another Python with --hosts-python",
     "no pool answers": "if this goes on, open the port, or give --listen an address that {host} can reach",
-    "Unknown option: -P": "plesio needs Python 3.11 or newer; choose one with --hosts-python",
+    "Unknown option: -P": "plesio needs Python 3.14 or newer; choose one with --hosts-python",
     "exit code 127": "name the host's Python with --hosts-python",
 }
 

@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from plesio.errors import AccessRefused, NotStored, PlesioError, SegmentGone, TransferFailed, UserError, WireError
 from plesio.pool.transfers import messages as m
@@ -20,8 +20,6 @@ from plesio.wire.receive_buffers import allocate
 from plesio.wire.reconnect import ReconnectPauses
 from plesio.wire.resumable import PART_BYTES
 from plesio.wire.tls import Tls
-
-T = TypeVar("T")
 
 BREAKS = 20  # a transfer fails when its connection has broken this often
 SAY_S = 10.0  # after this many seconds without a connection, a transfer tells the user that it waits
@@ -137,7 +135,7 @@ class RemoteShares:
         finally:
             timer.cancel()
 
-    def _transfer(self, work: Callable[[BlockingChannel], T]) -> T:
+    def _transfer[T](self, work: Callable[[BlockingChannel], T]) -> T:
         for breaks in itertools.count(1):
             channel = self._channel()
             try:

@@ -27,7 +27,7 @@ class SegmentService:
     def __init__(self, shares: Shares, sync: bool) -> None:
         self.shares = shares
         self.sync = sync
-        self._uploads: dict[Channel, Generator[None, memoryview, None]] = {}
+        self._uploads: dict[Channel, Generator[None, memoryview]] = {}
         self._replies: dict[Channel, asyncio.Task[None]] = {}  # the newest task that sends on each channel
 
     def accept(self, channel: Channel) -> None:
@@ -61,7 +61,7 @@ class SegmentService:
             self._replies[channel].cancel()  # a peer that does not wait for its replies cannot pile up tasks
         self._replies[channel] = asyncio.create_task(work)
 
-    def _upload(self, channel: Channel, size: int) -> Generator[None, memoryview, None]:
+    def _upload(self, channel: Channel, size: int) -> Generator[None, memoryview]:
         """Write a new segment. Each `yield` waits for the next part."""
         memory, left = memoryview(bytearray(PART_BYTES)), 0
         channel.receive_into(lambda body, part_bytes: memory[:part_bytes])

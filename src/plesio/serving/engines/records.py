@@ -57,7 +57,7 @@ class RecordStream:
     """A streamed request. `made`: how many items it has made, with those that only repeat a lost replica's items."""
 
     request: ServeRequest
-    items: Generator[Any, None, None]
+    items: Generator[Any]
     made: int = 0
     read: int = 0
     unread: dict[int, int] = field(default_factory=dict)  # index of an item that the client has not read -> its bytes
@@ -284,7 +284,7 @@ class RecordEngine:
         del self._jobs[record.id]
         return RequestOutput(record.id, self.version, data, end="stop", usage=(job.tokens, 0, 0))
 
-    def _items(self, record: Any) -> Generator[Any, None, None]:
+    def _items(self, record: Any) -> Generator[Any]:
         yield from results.items_of(self.model.stream(record))
 
     def _advance(self, stream: RecordStream) -> RequestOutput | None:

@@ -7,7 +7,7 @@ import secrets
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from safetensors.torch import save
 from torch import Tensor
@@ -21,8 +21,6 @@ from plesio.training.synchronizer import snapshots
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors import buffers
 from plesio.training.tensors.flat import Layout
-
-T = TypeVar("T")
 
 
 class WeightsSource(NamedTuple):
@@ -128,7 +126,7 @@ class WeightsPublisher:
                 return await self.in_thread(self._maker.make, now.label, outer.layout, outer.shadow, others)
         return await self.in_thread(self._maker.read, self.run_dir, source, buffers.frozen(others))
 
-    async def in_thread(self, function: Callable[..., T], *args: object) -> T:
+    async def in_thread[T](self, function: Callable[..., T], *args: object) -> T:
         """Call a function on another thread, and add its processor time to `cpu_s`."""
 
         def measured() -> T:

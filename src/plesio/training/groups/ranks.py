@@ -14,7 +14,7 @@ import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 import torch
@@ -37,7 +37,6 @@ from plesio.wire.tls import Tls, from_environment
 
 RETRY_S, CONNECT_S = 0.1, 30.0
 ENDED: m.Key = ("ended",)
-T = TypeVar("T")
 
 
 class Ranks:
@@ -211,7 +210,7 @@ class Ranks:
         self._counts[topic] += 1
         return topic, self._counts[topic]
 
-    def decide(self, question: str, value: T) -> T:
+    def decide[T](self, question: str, value: T) -> T:
         """Return the value of rank 0, which does not wait. Raises UserError if that rank has had another question."""
         key = self.next_key("decision")
         if self.rank == 0:

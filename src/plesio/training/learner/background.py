@@ -8,11 +8,9 @@ import threading
 import traceback
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from plesio.errors import PlesioError
-
-T = TypeVar("T")
 
 
 class QuietLoop(asyncio.SelectorEventLoop):
@@ -46,7 +44,7 @@ class EventLoopThread:
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function, *args)
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Let the thread run a coroutine. Other threads call this."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 

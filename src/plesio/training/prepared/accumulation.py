@@ -81,7 +81,7 @@ class Accumulation:
         gradients = map(local_gradient, self._script.engine.replica.parameters)
         return any(gradient is not None and bool(gradient.any()) for gradient in gradients)
 
-    def observe(self, batches: Iterable[Any]) -> Generator[Any, None, None]:
+    def observe(self, batches: Iterable[Any]) -> Generator[Any]:
         """Yield the batches of one pass, and count those between two steps."""
         script, reads_ahead = self._script, False
         self._carry_over()

@@ -145,7 +145,7 @@ class DealtLoader(PreparedLoader):
         """Return how many batches the learners together have got in the current pass over the loader."""
         return max(0, min(self._dealt(), self._epoch_batches)) if self._passing and self._got[0] else 0
 
-    def _part(self) -> Generator[Any, None, None]:
+    def _part(self) -> Generator[Any]:
         self._review_last_pass()
         self._follow_cap()
         self._told_of_counter = self._told_of_counter or overruns.warn_of_counter(self._script)
@@ -199,7 +199,7 @@ class DealtLoader(PreparedLoader):
         if script.engine.participant.units.capped and not (script.equal_parts or script.replaying):
             script.use_equal_parts(LEAVES)
 
-    def _pass(self) -> Generator[Any, None, None]:
+    def _pass(self) -> Generator[Any]:
         script, before = self._script, self._script.activity
         goes_on = True
         while goes_on:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -131,7 +131,7 @@ def _with_sizes(loader: Any) -> Iterator[tuple[int, Any]]:
     """Yield each batch with its number of samples. That number is a guess unless torch's own loop collates the batch."""
     if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__ or loader.batch_sampler is None:
         return ((size_of(batch), batch) for batch in loader)
-    counting = copy.copy(loader)
+    counting: Iterable[tuple[int, Any]] = copy.copy(loader)
     vars(counting).update(collate_fn=partial(_collate_and_count, loader.collate_fn, loader.batch_size or 1), _iterator=None)
     return iter(counting)
 

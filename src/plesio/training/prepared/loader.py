@@ -112,7 +112,7 @@ class PreparedLoader(LoaderProxy):
         self._for_loss: dict[object, bool] = {}  # by line that reads `dataset`; see `_is_loss`
         self._early: set[object] = set()  # the lines that have read it in the newest batch, before any backward pass
         self._optimizers_made = 0  # value of `NewOptimizers.count` when the newest training loop ended
-        self._open: Generator[Any, None, None] | None = None  # the newest pass
+        self._open: Generator[Any] | None = None  # the newest pass
         self.pass_number = 0  # of that pass
         self._ended_at: ScriptPlace | None = None  # where the script was when the last pass ended
         self._number = script.loaders  # which of the script's loaders this is: 1, 2 and so on
@@ -290,7 +290,7 @@ class PreparedLoader(LoaderProxy):
         yield from self._open
         return ENDED
 
-    def _divided_pass(self) -> Generator[Any, None, None]:
+    def _divided_pass(self) -> Generator[Any]:
         former, before = (self._divided, self._got), self._script.activity
         self._passing, self._divided, self._got = True, True, (0, 0)
         may_skip = self._script.main is None or self._script.loaders > 1  # a single dealt loader never skips
@@ -355,7 +355,7 @@ class PreparedLoader(LoaderProxy):
         loops = gc.get_referents(*(found for found in gc.get_objects() if type(found) is itertools.cycle))
         return any(type(loop) is LoaderIterator and loop.loader is self for loop in loops)
 
-    def _part(self) -> Generator[Any, None, None]:
+    def _part(self) -> Generator[Any]:
         """Yield this learner's batches of the next epoch, or all if the script does not train with them."""
         raise NotImplementedError
 

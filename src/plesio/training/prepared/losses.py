@@ -104,6 +104,8 @@ def _listeners() -> weakref.WeakSet[GuessedLoss]:
 @functools.cache
 def _hide_from_torchscript() -> None:
     """Remove the hooks of LossFinder while `torch.jit.script` runs, because it would try to compile them."""
+    if not hasattr(torch.jit, "_recursive"):  # torch is removing TorchScript
+        return
     real = torch.jit._recursive.create_script_module
 
     @functools.wraps(real)

@@ -103,8 +103,4 @@ def _loops(code: CodeType) -> list[tuple[str, range, bool]]:
 
 def variable(frame: FrameType, name: str) -> Any:
     """Return the value of a variable in this frame, or None."""
-    variables = frame.f_locals
-    value = variables.get(name, frame.f_globals.get(name))
-    if type(variables) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and frame.f_trace is None:
-        variables.clear()  # before Python 3.13, this copy would keep the function's tensors alive
-    return value
+    return frame.f_locals.get(name, frame.f_globals.get(name))

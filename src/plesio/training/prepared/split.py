@@ -103,7 +103,7 @@ class SplitLoader(PreparedLoader):
             self._missed = round((position.joined - position.checkpoint_steps) * self._per_step)
             self._began = -1, 0
 
-    def _part(self) -> Generator[Any, None, None]:
+    def _part(self) -> Generator[Any]:
         script, before = self._script, self._script.activity
         if self._began[0] == before and script.replaying and not self.trains:  # the script has only read the last pass
             most = self._began[1] if self._own_share() else round(script.missed * self._per_step)

@@ -35,7 +35,7 @@ class TurnLoader(DealtLoader, SplitLoader):
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         super().__init__(loader, script)
         self._deals = False  # whether the pass under way is dealt
-        self._dealing: Generator[Any, None, None] | None = None  # the dealt pass under way
+        self._dealing: Generator[Any] | None = None  # the dealt pass under way
         self._iterators: weakref.WeakSet[Generator[Any, None, Any]] = weakref.WeakSet()
         self._edges = 0  # how often a pass of this loader has begun or ended
         self._main_edges = 0  # `_edges` of the main loader when the script last called `iter` on this one
@@ -60,7 +60,7 @@ class TurnLoader(DealtLoader, SplitLoader):
         super().replace(loader)
         self._inner = None  # persistent workers have the former data
 
-    def _part(self) -> Generator[Any, None, None]:
+    def _part(self) -> Generator[Any]:
         self._edges += 1
         try:
             self._deals = self._take_turn()

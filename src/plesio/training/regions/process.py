@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -35,7 +35,6 @@ from plesio.wire.tls import Tls, from_environment
 
 VERSIONS = 4  # the chunks of this many versions are kept
 MAX_PEERS = 256
-T = TypeVar("T")
 
 
 class RegionalSynchronizer:
@@ -134,7 +133,7 @@ class RegionalSynchronizer:
         sums.add_packet(payload, work := sums.zeros(shared.layout.numel, shared.layout))
         return sums.encode(shared.share(link, request.base, work, learners), request.codec).to_bytes()
 
-    async def _in_thread(self, function: Callable[..., T], *args: Any) -> T:
+    async def _in_thread[T](self, function: Callable[..., T], *args: Any) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, function, *args)
 
     async def _fetch(self, request: m.FetchChunk) -> Buffer:

@@ -12,14 +12,13 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from plesio import extras, permissions
 from plesio.core.refusals import printable
 from plesio.errors import StoreError, UserError
 from plesio.training.synchronizer.snapshots import sync
 
-T = TypeVar("T")
 NOTICE_S = 5.0  # a call that takes longer says what it waits for
 ANSWER_S, SLOWEST_BYTES_PER_S = 30.0, 100_000  # an attempt may take ANSWER_S, plus the time for its bytes at this rate
 RETRY_S = 2.0
@@ -110,7 +109,7 @@ class RemoteFiles:
 
         self._call("delete", name, 0, remove)
 
-    def _call(self, verb: str, name: str, size_bytes: int, work: Callable[[Any, str], T]) -> T:
+    def _call[T](self, verb: str, name: str, size_bytes: int, work: Callable[[Any, str], T]) -> T:
         what, until_s = f"{verb} {self.url}/{name}", None
         while True:
             if verb in ("write", "delete"):
@@ -140,7 +139,7 @@ class RemoteFiles:
             self.failure = error
             time.sleep(RETRY_S)
 
-    def _attempt(self, result: Future[T], name: str, work: Callable[[Any, str], T]) -> None:
+    def _attempt[T](self, result: Future[T], name: str, work: Callable[[Any, str], T]) -> None:
         try:
             fs, root = self._opened = self._opened or _open(self.url)
             fs.invalidate_cache()  # other processes change the folder

@@ -11,7 +11,7 @@ import math
 import re
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 
@@ -22,7 +22,6 @@ from plesio.training.core.facts import AnyFact
 
 Event = dict[str, Any]
 
-S = TypeVar("S", bound=msgspec.Struct)
 
 _FACTS: dict[str, type[Fact]] = {kind.__name__: kind for kind in get_args(AnyFact)}
 TAIL_BYTES = 1 << 20
@@ -56,7 +55,7 @@ def pack(state: msgspec.Struct) -> str:
     return base64.b85encode(msgspec.msgpack.encode(state)).decode()
 
 
-def unpack(text: str, kind: type[S]) -> S:
+def unpack[S: msgspec.Struct](text: str, kind: type[S]) -> S:
     """Decode the text that `pack` returned. Raises PlesioError if it is damaged or from another version of plesio."""
     try:
         return msgspec.msgpack.decode(base64.b85decode(text), type=kind)

@@ -70,5 +70,6 @@ def advise(text: str, schedule: Schedule) -> Advice:
 def codec_fields(codec: str | None, schedule: Schedule, over_network: bool, auto: bool) -> tuple[dict[str, Any], str]:
     """Return the codecs of a RunSpec, and a message for the user. `auto`: whether the user has written `--every auto`."""
     text = codec or default_codec(schedule, over_network)
-    fields = advise(text, schedule)._asdict() | {"uplink": text, "moves_codec": auto and not codec and text in MOVABLE}
+    fields = advise(text, schedule)._asdict()
+    fields.update(uplink=text, moves_codec=auto and not codec and text in MOVABLE)
     return fields, fields.pop("message")

@@ -103,8 +103,8 @@ def _self_paced(phases: list[Phase]) -> list[Phase]:
         old = phase.strategy
         if old.kind == "local" and old.overlap != 0:
             every = -(-max(8, old.regional_every + 1) // old.fragments) * old.fragments
-            strategy = Strategy(**msgspec.structs.asdict(old) | {"every": every, "self_paced": True, "overlap": None})
-            phase = msgspec.structs.replace(phase, strategy=strategy)
+            changes: dict[str, Any] = {"every": every, "self_paced": True, "overlap": None}
+            phase = msgspec.structs.replace(phase, strategy=Strategy(**msgspec.structs.asdict(old) | changes))
         found.append(phase)
     if not any(phase.strategy.self_paced for phase in found):
         raise UserError(

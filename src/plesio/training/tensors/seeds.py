@@ -34,7 +34,7 @@ def separate(index: int, version: int) -> None:
     if index == 0 and version == 0:
         return
     torch.manual_seed(mix(torch.initial_seed(), index, version))
-    np.random.seed(mix(int(np.random.get_state()[1][0]), index, version))  # type: ignore[index]
+    np.random.seed(mix(int(np.random.get_state()[1][0]), index, version))
     random.seed(mix(random.getrandbits(64), index, version))
 
 

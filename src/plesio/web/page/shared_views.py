@@ -10,12 +10,9 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from plesio.web.page.views import PageViews, ViewAddress
 from plesio.web.problems import busy
-
-T = TypeVar("T")
 
 REFRESH_S, SEARCH_S, SLOWEST_S = 1.0, 3.0, 15.0  # a search costs the pool's coordinator time, so it is repeated less often
 CPU_SHARE = 0.01  # a view that would take more than this share of a core is written less often
@@ -91,7 +88,7 @@ class SharedViews:
         body = gzip.compress(json.dumps(self.views.write(at)).encode(), 1)
         return body, time.thread_time() - began_s
 
-    def call(self, of_pool: bool, function: Callable[..., T], *args: object) -> asyncio.Future[T]:
+    def call[T](self, of_pool: bool, function: Callable[..., T], *args: object) -> asyncio.Future[T]:
         """Call a function in the thread that owns the pools, or in the one that owns the runs."""
         return asyncio.get_running_loop().run_in_executor(self._threads[of_pool], function, *args)
 

@@ -172,7 +172,7 @@ async def _next_output(outputs: asyncio.Queue[RequestOutput], deadline_s: float 
         elif deadline_s <= asyncio.get_running_loop().time():
             raise TimeoutError
         else:
-            async with asyncio.timeout_at(deadline_s):  # Python 3.11's `wait_for` can swallow a cancellation
+            async with asyncio.timeout_at(deadline_s):
                 output = await outputs.get()
     except TimeoutError:
         raise Refusal(504, "timeout", "the request did not finish within its X-Timeout-S, and was cancelled") from None

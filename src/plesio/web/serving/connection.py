@@ -22,7 +22,7 @@ class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
     _reason = "this is not a valid HTTP request"
     _unanswered: tuple[RequestResponseCycle, ...] = ()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         self._unset_keepalive_if_required()
         for at in range(0, len(data), PIECE_BYTES):
             piece = data[at : at + PIECE_BYTES]
@@ -68,7 +68,7 @@ class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
         if not self.parser.should_upgrade():
             super().on_message_complete()
 
-    def _parse(self, data: bytes) -> bytes:
+    def _parse(self, data: bytes | memoryview) -> bytes:
         """Parse the data, and return the bytes that must be parsed next.
 
         If a request has an `Upgrade` header, as Java's client sends it, the parser stops after the headers, and would

@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import hashlib
 import secrets
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -94,7 +94,6 @@ class EmbeddingBody(OpenAiBody, kw_only=True):
     encoding_format: Literal["float", "base64"] = "float"
 
 
-Body = TypeVar("Body", bound=OpenAiBody)
 OTHER_ROUTES = {"prompt": "send it to /v1/completions", "messages": "send it to /v1/chat/completions"}
 
 
@@ -112,7 +111,7 @@ def read_json(data: bytes, kind: Any = Any) -> Any:
         raise invalid(f"the body is not JSON: {error}") from None
 
 
-def read_body(data: bytes, kind: type[Body], model: str) -> Body:
+def read_body[Body: OpenAiBody](data: bytes, kind: type[Body], model: str) -> Body:
     """Decode a request for the model with this name. Raises Refusal."""
     fields = {key: value for key, value in read_json(data, dict[str, Any]).items() if value is not None}
     for key in fields.keys() - set(kind.__struct_fields__):
