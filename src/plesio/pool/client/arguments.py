@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import functools
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NoReturn
 
@@ -119,7 +120,7 @@ def refuse_task_option(name: str) -> NoReturn:
 def _open_parameters(fn: Callable[..., Any], count: int) -> tuple[set[str], bool]:
     """Return the keywords that a function takes after `count` positional arguments, and whether it may take others."""
     try:
-        parameters = inspect.signature(fn).parameters.values()
+        parameters = inspect.signature(fn, annotation_format=Format.STRING).parameters.values()
     except (TypeError, ValueError):  # some built-in functions have no signature
         return set(), True
     names = {

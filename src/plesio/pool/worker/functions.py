@@ -13,6 +13,7 @@ import signal
 import threading
 import time
 import traceback
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FrameType, ModuleType
@@ -234,14 +235,15 @@ def call_problem(function: str | Callable[..., Any], count: int, keywords: list[
         found = _load(function) if isinstance(function, str) else function
     except NotImportable as error:
         return str(error)
-    try:
-        signature = inspect.signature(found, follow_wrapped=False)  # a decorator may add arguments
+    try:  # a decorator may add arguments
+        signature = inspect.signature(found, follow_wrapped=False, annotation_format=Format.STRING)
     except (TypeError, ValueError):  # some built-in functions have no signature
         return ""
     try:
         signature.bind(*range(count), **dict.fromkeys(keywords))
     except TypeError as error:
-        return f"the arguments do not fit {getattr(found, '__name__', function)}{signature}: {error}; correct them"
+        parameters = signature.format(quote_annotation_strings=False)
+        return f"the arguments do not fit {getattr(found, '__name__', function)}{parameters}: {error}; correct them"
     return ""
 
 
