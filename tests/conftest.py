@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 import json
@@ -124,6 +125,7 @@ def pytest_collection() -> Iterator[None]:
         finally:
             gc.freeze()  # each full collection in a test would visit millions of objects of the libraries
             gc.enable()
+            atexit.register(gc.unfreeze)  # otherwise Triton reports its frozen objects as leaks
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects tests

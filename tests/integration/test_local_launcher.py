@@ -161,6 +161,21 @@ def test_learners_that_draw_their_own_data_get_other_numbers_unless_they_seed(pl
     assert a[0] == b[0] and (a[1] == b[1]) == seeded
 
 
+def test_a_fork_with_triton_prints_nothing_at_its_end(script, tmp_path):
+    path = script("import sys\nprint('triton' in sys.modules)\n")
+
+    async def scene() -> None:
+        launcher = LocalLauncher(tmp_path / "logs", ["torch._dynamo", "triton"])
+        try:
+            await launcher.start(ProcessSpec(name="a", script=path))
+            assert (await launcher.wait_exit()).code == 0
+        finally:
+            await launcher.close()
+
+    asyncio.run(asyncio.wait_for(scene(), 5 * LIMIT_S))
+    assert (tmp_path / "logs/a.log").read_text() == "True\n"
+
+
 def test_a_fork_has_torch_loaded_and_its_own_random_numbers(play, script, tmp_path):
     path = script(
         "import sys\nassert 'torch' in sys.modules\n"

@@ -47,7 +47,7 @@ OWN_CHECKPOINT = (
 
 
 def keep_csv_rows(writer_class: Any) -> None:
-    """Make CSVLogger's writers append to metrics.csv once this run has begun to log. A new writer would delete that file."""
+    """Patch CSVLogger's writers: once this run has begun to log, they append to metrics.csv instead of deleting it."""
     delete = writer_class._check_log_dir_exists
 
     def continue_file(writer: Any) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import gc
 import importlib
 import os
@@ -200,6 +201,15 @@ def _skip_teardown(jobs: list[ProcessJob]) -> None:
         os._exit(0)
 
 
+def _prevent_leak_report() -> None:
+    """Keep Triton, which torch imports, from listing its frozen objects as leaks when the process ends."""
+    if library := sys.modules.get("triton._C.libtriton"):
+        try:
+            ctypes.CDLL(library.__file__)["_ZN8nanobind6detail17set_leak_warningsEb"](False)
+        except AttributeError, OSError:
+            atexit.register(gc.unfreeze)  # this works with any build, but delays each child's end
+
+
 def main() -> None:
     child.die_with_parent(int(sys.argv[2]))
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C
@@ -216,6 +226,7 @@ def main() -> None:
             importlib.import_module(module)
     gc.freeze()  # so that a child's garbage collector does not copy memory that it shares with the zygote
     gc.enable()
+    _prevent_leak_report()
     job = Zygote(launcher).serve()
     if job:
         jobs.append(job)

@@ -115,7 +115,7 @@ class Guard:
             raise refusal
         self.on_accepted(scope.get("client"))
         if self.requests >= self.max_requests:
-            raise busy(f"more than {self.max_requests} requests run now; try again in a moment")
+            raise busy(f"the limit of {self.max_requests} simultaneous requests is reached; try again in a moment")
 
     async def _read(self, scope: Scope, receive: Receive, body: bytearray) -> bool:
         """Read the whole body of a request into `body`. Return False if the client disconnects first."""

@@ -168,7 +168,7 @@ def choose(text: str, script: str, argv: tuple[str, ...], learners: int, tokens:
     settings = {}
     for pair in filter(str.strip, text.partition("(")[2].rstrip(") ").split(",")):
         if not (parts := re.fullmatch(r"\s*(nodes|mbps|latency_ms)\s*=\s*(\d+\.?\d*)\s*", pair)):
-            raise UserError(f"strategy 'auto' has no setting {pair.strip()!r}; write 'auto(nodes=3, mbps=20, latency_ms=5)'")
+            raise UserError(f"invalid setting {pair.strip()!r}; write 'auto(nodes=3, mbps=20, latency_ms=5)'")
         settings[parts[1]] = float(parts[2])
     if over_network and not {"nodes", "mbps"} <= settings.keys():
         raise UserError("strategy 'auto' needs `nodes` and `mbps` if other machines join, as in 'auto(nodes=3, mbps=20)'")

@@ -23,14 +23,14 @@ def use_plain_attention(model: Any) -> None:
 
 def _attention(module: Any, query: Tensor, key: Tensor, value: Tensor, _: None, **given: Any) -> tuple[Tensor, None]:
     """Let each token see the earlier tokens on its path from the root. Tensors: (1, heads, tokens, width)."""
-    for feature in ("sliding_window", "softcap", "indices"):
+    for feature in ("sliding_window", "softcap", "indices", "position_bias"):
         if given.get(feature) is not None:
             raise UserError(
                 f"this model's attention uses {feature}, which TRL's trainer supports only on a GPU; train on a GPU"
             )
     visible = torch.zeros(query.shape[2], query.shape[2], dtype=torch.bool)
-    paths = given["tree_kv_index"].split(given["tree_cu_seqlens_k"].diff().tolist())
-    for (start, end), path in zip(pairwise(given["tree_cu_seqlens_q"].tolist()), paths, strict=True):
+    paths = given["tree_kv_index"].split(given["tree_cu_chains_k"].diff().tolist())
+    for (start, end), path in zip(pairwise(given["tree_cu_chains_q"].tolist()), paths, strict=True):
         visible[start:end, path] = True
     key, value = (part.repeat_interleave(query.shape[1] // part.shape[1], 1) for part in (key, value))
     output = torch.nn.functional.scaled_dot_product_attention(

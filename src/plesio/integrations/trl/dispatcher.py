@@ -85,6 +85,10 @@ class RolloutDispatcher:
         self._events.put((self._on_taken,))
         return item
 
+    def get_nowait(self) -> Any:
+        """Raise queue.Empty. TRL would take all ready samples to sort them by age, which would defeat the admission."""
+        raise queue.Empty
+
     def qsize(self) -> int:
         return self._ready.qsize()
 

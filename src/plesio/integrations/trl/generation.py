@@ -6,6 +6,7 @@ import functools
 import json
 from typing import Any
 
+import numpy as np
 import torch
 import transformers
 from torch import Tensor
@@ -74,6 +75,9 @@ def sample(
         unfinished = [n for n in unfinished if turns[n]["output_ids"][-1] not in stop]
         if not unfinished:
             break
+    if reported:
+        for turn in turns:
+            turn.update({name: np.stack(turn[name]) for name in ("output_sampler_ids", "output_sampler_logprobs")})
     return turns
 
 
@@ -89,11 +93,11 @@ def _log_probs(logits: Tensor, temperature: float, top_k: int, top_p: float, min
 
 
 def _append(turn: dict[str, Any], token: int, log_probs: Tensor, reported: int, truncated: bool) -> None:
-    possible = log_probs.isfinite()  # (vocabulary,)
     turn["output_ids"].append(token)
     turn["output_log_probs"].append(float(log_probs[token]))
     if truncated:
-        turn.setdefault("output_sampling_mask", []).append(possible.nonzero()[:, 0].tolist())
+        turn.setdefault("output_sampling_mask", []).append(log_probs.isfinite().nonzero()[:, 0].tolist())
     if reported:
-        values, ids = log_probs.topk(min(reported, int(possible.sum())))
-        turn.setdefault("output_sampler_logprobs", []).append(dict(zip(ids.tolist(), values.tolist(), strict=True)))
+        values, ids = log_probs.cpu().topk(min(reported, len(log_probs)))
+        turn.setdefault("output_sampler_ids", []).append(ids.where(values.isfinite(), -1).numpy())  # -1: impossible
+        turn.setdefault("output_sampler_logprobs", []).append(values.numpy())

@@ -75,7 +75,7 @@ def _wait(name: str, counters: list[Counter], step: int, timeout: float | None) 
 
 
 def _plain(value: Any) -> Any:
-    """Return a value, such as a state_dict, with plain dicts, lists and tensors. Raises UserError if it has no mean."""
+    """Convert a state_dict or other value to plain dicts, lists and CPU tensors. Raises UserError for non-numbers."""
     if isinstance(value, dict):
         return {key: _plain(part) for key, part in value.items()}
     if isinstance(value, list | tuple):

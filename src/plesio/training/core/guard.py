@@ -24,8 +24,8 @@ MEASURE_WAIT_S = 10.0  # a run waits at least this long for the held-out loss of
 def react(tx: RunTransaction) -> bool:
     """Remove the outer momentum, or go back to the best version, if the losses require it.
 
-    Returns True if the run must go back, but its newest version must be committed first. Dropping that version could free
-    units of a data epoch that the scripts have already ended.
+    Returns True if going back must wait until the newest version is committed. Dropping an uncommitted version could
+    free units of a data epoch that the scripts have already ended.
     """
     durable, losses = tx.durable, tx.durable.losses
     assert durable.merged is not None

@@ -54,7 +54,7 @@ class Settings(msgspec.Struct, frozen=True):
     tls: Tls | None = None
     region: str = ""
     proof: str = ""  # see core/names.py
-    ticket: str = ""  # see TICKET_VARIABLE there
+    ticket: str = ""  # see TICKET_VARIABLE in core/names.py
 
 
 class LearnerIdentity(msgspec.Struct):
