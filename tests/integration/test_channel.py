@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import random
 import socket
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any
 
@@ -489,3 +491,24 @@ def test_the_error_names_a_server_that_is_not_plesio() -> None:
         server.close()
 
     run(main())
+
+
+def test_a_server_that_closes_while_it_accepts_prints_no_error() -> None:
+    """A command shows the last line of a process's log as the reason for its end."""
+    program = """
+import asyncio, socket
+from plesio.wire.server import serve
+
+async def main(turns):
+    server = await serve(("127.0.0.1", 0), token="t", on_channel=print, on_message=print, on_close=print)
+    peers.extend(socket.create_connection(server.address) for _ in range(3))
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    await server.close()
+
+peers = []
+for turns in range(8):
+    asyncio.run(main(turns))
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
+    assert (ended.returncode, ended.stderr) == (0, "")

@@ -199,6 +199,8 @@ class Server:
     async def close(self) -> None:
         """Send the queued messages for at most CLOSE_S, then close all connections."""
         for listening in (self.listener, self.local):
+            if isinstance(listening, asyncio.Server):
+                await _stop_accepting(listening)
             if listening is not None:
                 listening.close()
         for channel in list(self.unauthenticated):
@@ -254,6 +256,13 @@ async def serve(
     sock, loop = server.guarded(where if isinstance(where, socket.socket) else _bind(*where)), asyncio.get_running_loop()
     server.listener = _tls_listener(sock, server, tls) or await loop.create_server(server.accept, sock=sock)
     return server
+
+
+async def _stop_accepting(listening: asyncio.Server) -> None:
+    """Let accepted sockets get their transports. After `close`, asyncio would leak them, and print errors at the exit."""
+    for sock in listening.sockets:
+        asyncio.get_running_loop().remove_reader(sock)
+    await asyncio.sleep(0)
 
 
 def _bind(host: str, port: int) -> socket.socket:
