@@ -216,6 +216,8 @@ def _refusal(value: Any) -> str:
     name = type(value).__name__
     if isinstance(value, enum.Enum) and not isinstance(value, int):  # str(value) would be 'Color.RED'
         return f"a {name} cannot be sent; send its .value"
+    if isinstance(value, str) and type(value).__str__ is not str.__str__:  # `str` keeps Django's SafeString
+        return f"a {name} would arrive as a plain str; send ''.join(value)"
     for plain in (dict, list, tuple, set, bool, int, float, str, bytes):
         if isinstance(value, plain):
             return f"a {name} would arrive as a plain {plain.__name__}; send {plain.__name__}(value)"

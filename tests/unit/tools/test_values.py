@@ -83,6 +83,7 @@ def test_a_value_without_refs_and_large_buffers_is_plain_msgpack() -> None:
         (("\ud800",), "result[0]: 'utf-8' codec can't encode"),
         ({"a": {2, Color.RED}}, "result['a']'s element: a Color would arrive as a plain int; send int(value)"),
         ([enum.Enum("Size", {"S": "s"}, type=str).S], "result[0]: a Size cannot be sent; send its .value"),
+        (type("Safe", (str,), {"__str__": lambda x: x})("a"), "result: a Safe would arrive as a plain str; send ''.join("),
         ([Pair(1, 2)], "result[0]: a Pair would arrive as a plain tuple; send tuple(value)"),
         (collections.Counter("a"), "result: a Counter would arrive as a plain dict; send dict(value)"),
         (object.__new__(MessageQueue), "result: plesio's MessageQueue cannot be sent; send its name"),

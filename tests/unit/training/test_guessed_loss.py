@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import MappingProxyType
 from typing import Any
 
 import pytest
@@ -62,3 +63,13 @@ def test_without_a_loader_the_tokens_of_keyword_arguments_count() -> None:
     script = PreparedScript(engine, [model], [torch.optim.SGD(model.parameters())], 0, False)  # type: ignore[arg-type]
     model(input=torch.zeros(4, 5, dtype=torch.long))
     assert script.samples == 20
+
+
+def test_any_mapping_can_hold_the_loss() -> None:
+    model, engine, losses = nn.Linear(1, 1), Engine(Dealer(), 0), list[Any]()
+    model.register_forward_hook(lambda _, __, y: MappingProxyType({"loss": y.sum() * 0 + 2, "term": y.sum()}))
+    engine.step = lambda tokens, loss, **_: losses.append(loss)
+    script = PreparedScript(engine, [model], [optimizer := torch.optim.SGD(model.parameters())], 0, False)
+    sum(model(torch.ones(1, 1)).values()).backward()
+    script._after_step(optimizer, None)
+    assert losses == [2.0]

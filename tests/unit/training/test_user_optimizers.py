@@ -700,6 +700,13 @@ class Adapted(nn.Linear):
         return super().train(mode)
 
 
+@pytest.mark.parametrize("result", [{"loss": 1.0}, None, torch.ones(2)])
+def test_an_evaluation_that_returns_no_number_is_named(result: Any) -> None:
+    model = nn.Linear(1, 1)
+    with pytest.raises(UserError, match="the function of `evaluate=` returned a .*; return one number"):
+        Replica([model], [torch.optim.SGD(model.parameters())], lambda _: result).measure_loss()
+
+
 @pytest.mark.parametrize("kind", ["replicated", "served", "local"])
 def test_an_evaluation_leaves_no_adapter_merged(kind: Any) -> None:
     model = nn.Sequential(layer := Adapted(), nn.BatchNorm1d(8).eval())

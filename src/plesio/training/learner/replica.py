@@ -320,11 +320,14 @@ class Replica:
             self._write(self.base)
         torch.clear_autocast_cache()  # if the script steps inside `autocast`, that block has copies of other weights
         with in_eval_mode(self.models), torch.no_grad():
-            loss = float(self.evaluate(*self.models))
+            loss = self.evaluate(*self.models)
         torch.clear_autocast_cache()
         if local is not None:
             self._write(local)
-        return loss
+        try:
+            return float(loss)
+        except TypeError, ValueError, RuntimeError:
+            raise UserError(f"the function of `evaluate=` returned a {type(loss).__name__}; return one number") from None
 
     def _rebase(
         self, in_flight: Iterable[bytes], ranges: tuple[Range, ...], mix: float = 0.0, shift: Update = NO_UPDATE

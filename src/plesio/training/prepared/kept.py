@@ -201,7 +201,8 @@ class KeptState:
         try:
             return to_tensor([steps, type(kept.value).__name__, kept.state(), *kept.originals, kept.keys])
         except CannotSend as error:
-            raise UserError(f"plesio cannot save the state of the script's {type(kept.value).__name__}: {error}") from error
+            why = str(error).replace("value[2]", "state", 1).replace("cannot be sent", "cannot be saved")
+            raise UserError(f"plesio cannot save the state of the script's {type(kept.value).__name__}: {why}") from error
 
     def _save(self, kept: KeptObject) -> None:
         if self._script.replaying or not self._first:

@@ -7,6 +7,7 @@ import re
 import sys
 import time
 import weakref
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 import torch
@@ -151,7 +152,7 @@ class LossFinder:
         if model is script.models[0] and model.training and torch.is_grad_enabled() and not script.loads:
             script.count(tokens_in(inputs) or size_of(inputs))  # no prepared loader exists that counts the samples
             script.first_inputs.add((args, kwargs))
-        loss = output.get("loss") if isinstance(output, dict) else getattr(output, "loss", None)
+        loss = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
         if loss is None and model.training:
             script.guess.offer(output)
         if isinstance(loss, Tensor) and model.training:
