@@ -161,3 +161,9 @@ def test_large_pipelined_requests_end_the_connection_and_its_running_request() -
                 await asyncio.sleep(0.001)
 
     asyncio.run(run())
+
+
+@both
+def test_bytes_after_a_last_request_with_an_offer_are_ignored(protocol: Any) -> None:
+    request = HEAD + b"Connection: upgrade, close\r\nUpgrade: h2c\r\nContent-Length: 4\r\n\r\nlast"
+    assert re.findall(rb"<(.*?)>", answers_to(protocol, request + LAST)) == [b"last"]

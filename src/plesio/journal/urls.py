@@ -50,7 +50,7 @@ def check_url(url: str) -> None:
 def check_verified(url: str) -> None:
     """Raise UserError if a stranger could pose as the database, unless the user has chosen `sslmode=disable`."""
     options = _options(url)
-    hosts = unquote(options.get("host", redact(url).split("/")[2])) or os.environ.get("PGHOST", "")
+    hosts = unquote(options.get("host", re.sub(r"^:\d*$", "", redact(url).split("/")[2]))) or os.environ.get("PGHOST", "")
     has_other_host = any(name in options or f"PG{name.upper()}" in os.environ for name in ("hostaddr", "service"))
     is_local = not has_other_host and all(not host or host.startswith("/") for host in hosts.split(","))
     if not is_local and (overriding := options.keys() & {"ssl", "requiressl"}):

@@ -184,7 +184,7 @@ def _is_early(end: SystemExit) -> bool:
 
 
 def _has_lines_after(path: str, line: int) -> bool:
-    """Return whether statements follow this line in its function. Branches such as `except` and `else` do not count."""
+    """Return whether statements follow this line in its function. An `except`, or the `else` of an `if`, does not count."""
     follows = False
     with contextlib.suppress(OSError, SyntaxError, ValueError):
         for node in ast.walk(ast.parse(Path(path).read_bytes())):  # outer nodes come first
@@ -192,6 +192,8 @@ def _has_lines_after(path: str, line: int) -> bool:
                 follows = False
             for block in (getattr(node, "body", None), getattr(node, "orelse", None)):
                 follows |= isinstance(block, list) and bool(block) and block[0].lineno <= line < block[-1].lineno
+            if isinstance(node, ast.Try | ast.For | ast.While) and node.orelse:
+                follows |= node.body[0].lineno <= line <= (node.body[-1].end_lineno or 0)
     return follows
 
 

@@ -98,3 +98,11 @@ def test_with_tls_a_socket_that_another_user_could_create_is_refused(host: str, 
     with pytest.raises(UserError, match="requirepeer"):
         check_verified(url)
     check_verified(f"{url}&requirepeer=postgres")
+
+
+@pytest.mark.parametrize("port", ["", ":5432"])
+def test_a_public_socket_is_also_refused_in_pghost(port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    tmp_path.chmod(0o1777)
+    monkeypatch.setenv("PGHOST", str(tmp_path))
+    with pytest.raises(UserError, match="requirepeer"):
+        check_verified(f"postgresql://u@{port}/x?sslmode=verify-full")

@@ -164,6 +164,7 @@ def test_a_queue_is_reported_but_no_statistics(capsys: pytest.CaptureFixture[str
         ("def main():\n    sys.exit(0)\nmain()", False),
         ("try:\n    sys.exit(0)\nexcept KeyboardInterrupt:\n    pass", False),
         ("import asyncio\nasync def main():\n    sys.exit(0)\nasyncio.run(main())", False),
+        ("try:\n    sys.exit(0)\nexcept KeyboardInterrupt:\n    pass\nelse:\n    save()", True),
         ("def validate():\n    sys.exit(0)\nvalidate()\nsave()", True),
         ("def main():\n    sys.exit(0)\n    save()\nmain()", True),
     ],

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import copy
+import pickle
+import time
 from itertools import islice
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, default_collate
 
 from plesio.training.launch.supervisor import Supervisor
 from plesio.training.prepared.sampling.lengths import REORDERED, SHORT_LENGTH, WHOLE_SIZE
@@ -166,3 +169,49 @@ def test_an_iterator_of_held_out_data_that_is_kept_during_the_training_causes_no
         learner.model.train()
         list(islice(epoch, BATCH))
     assert NOT_HELD_OUT not in capsys.readouterr().err
+
+
+def test_a_function_that_evaluates_is_found_with_two_variables_in_its_loops_header() -> None:
+    def mean(loader: Any, start: int = 1) -> float:
+        batches, total = len(loader), 0
+        with torch.no_grad():
+            for _ in enumerate(loader, start):  # Python loads both with one instruction
+                total += 1
+        return total / batches
+
+    assert mean(with_held_out()[0].loaders[1]) == 1
+
+
+def test_a_comprehension_does_not_hide_the_loop_that_evaluates() -> None:
+    learner = with_held_out()[0]
+    learner.model.eval()
+    loader = learner.loaders[1]
+    batches = len(loader)
+    sums = {name: 0 for name in ("loss", "accuracy")}
+    with torch.no_grad():
+        for _ in loader:
+            sums["loss"] += 1
+    assert sums["loss"] == batches
+
+
+def test_the_data_set_of_a_prepared_loader_can_be_pickled_and_copied() -> None:
+    data = with_held_out()[0].loaders[0].dataset
+    assert len(data) < SAMPLES == len(pickle.loads(pickle.dumps(data)))
+    copy.copy(data).changed = True
+    assert not hasattr(data, "changed")
+
+
+def slow_at_first(samples: list[Any]) -> Any:
+    time.sleep(0.5 * (int(samples[0][0]) == 0))
+    return default_collate(samples)
+
+
+def test_workers_cannot_overtake_each_other() -> None:
+    """Otherwise a batch would count in place of another one, and a fault would lose it."""
+    loader = DataLoader(numbers(), BATCH, num_workers=2, in_order=False, collate_fn=slow_at_first)
+    (learner,) = learners(lambda: [loader])[:1]
+    got = []
+    for (batch,) in learner.loaders[0]:
+        got += batch.tolist()
+        learner.train()
+    assert got == ALL

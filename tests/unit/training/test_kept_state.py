@@ -99,6 +99,19 @@ def test_a_restore_keeps_the_key_for_the_next_epoch_and_does_not_disturb_a_loop_
     assert len(history[2]) == len(history[3]) == 10
 
 
+def test_a_key_that_only_replayed_epochs_have_added_is_removed() -> None:
+    dealer = Dealer()
+    for base, epochs in ((0, 4), (3, 6)):
+        (learner := started(dealer, base)).script.kept.register([state := {"best": 0}])
+        state |= {"added by an edit": 1} if base else {}
+        for _ in range(epochs):
+            for _ in learner.loaders[0]:
+                learner.train()
+            if learner.script.replaying:  # as a loss that does not improve
+                state["bad"] = state.get("bad", 0) + 1
+    assert state == {"best": 0, "added by an edit": 1}
+
+
 def test_a_restored_counter_does_not_add_its_counts() -> None:
     dealer = Dealer()
     for base in (0, 3):

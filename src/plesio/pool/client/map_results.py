@@ -32,7 +32,7 @@ def discards_result(caller: FrameType) -> bool:
     rest = caller.f_code.co_code[caller.f_lasti + 2 :]
     instructions = zip((opname[code] for code in rest[::2]), rest[1::2], strict=True)
     name, argument = next((x for x in instructions if x[0] != "CACHE"), ("", 0))
-    is_shown = name == "PRINT_EXPR" or (name, argument) == ("CALL_INTRINSIC_1", 1)  # by a prompt or a notebook
+    is_shown = (name, argument) == ("CALL_INTRINSIC_1", 1)  # by a prompt or a notebook
     is_timed = name == "RETURN_VALUE" and caller.f_code.co_filename == "<timed eval>"  # by IPython's %time
     return name == "POP_TOP" or is_shown or is_timed
 

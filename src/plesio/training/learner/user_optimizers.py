@@ -35,7 +35,7 @@ from plesio.training.tensors.optimizers import (
     to_tensor,
 )
 from plesio.training.tensors.served import rule_of, unserved
-from plesio.training.tensors.shards import like, local, local_gradient
+from plesio.training.tensors.shards import like_gradient, local, local_gradient
 from plesio.training.tensors.updates import Values, gradient_values
 
 SCALING = ("grad_scale", "found_inf")  # attributes that torch's GradScaler sets on an optimizer during its step
@@ -331,7 +331,7 @@ class UserOptimizers:
         for group, settings in zip(optimizer.param_groups, wanted, strict=True):
             for parameter in group["params"]:
                 gradient = gradients.get(id(parameter))
-                parameter.grad = None if gradient is None else like(parameter, gradient)
+                parameter.grad = None if gradient is None else like_gradient(parameter, gradient)
             own = settings_of(group)
             for key, value in settings.items():
                 if key in own and own[key] != value:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import math
 import os
 import sys
 import time
@@ -58,6 +59,7 @@ class KeptObject:
     digests: Any = None  # `_digests` of the state when this learner last loaded it, registered it or stopped being first
     originals: dict[str, Any] = field(default_factory=dict)  # by path: a dict's parts that the script has not replaced
     loaded: dict[str, Any] = field(default_factory=dict)  # in a replay, by path: a dict's parts after the last restore
+    replayed: dict[Any, float] = field(default_factory=dict)  # by key of a dict: the first replayed pass that has seen it
 
     def state(self) -> Any:
         state = self.value if isinstance(self.value, dict) else self.value.state_dict()
@@ -95,6 +97,7 @@ class KeptState:
         self._objects: list[KeptObject] = []
         self.addresses: set[int] = set()
         self.due = False
+        self.pass_number = 0  # counts the passes over training data
         self._first = False  # whether this learner was the first one at the last call of `follow_role`
 
     def register(self, objects: Sequence[Any]) -> None:
@@ -185,6 +188,9 @@ class KeptState:
         The arguments are the batches of all learners before this pass, and with it.
         After the pass would be too late: a sum over the epoch could then be empty.
         """
+        for kept in (x for x in self._objects if isinstance(x.value, dict)):
+            number = self.pass_number if kept.replayed else math.inf  # the replay has not added the first pass's keys
+            kept.replayed = dict.fromkeys(kept.value or [None], number) | kept.replayed  # None: marks an empty dict as seen
         if batches_before < self._script.engine.participant.units.dealt <= batches:
             for kept in self._objects:
                 self._restore(kept)
@@ -228,6 +234,9 @@ class KeptState:
         if (saved := self._read(kept, "begins anew")) is None:
             return None
         _load(kept, saved[1])
+        for key, number in kept.replayed.items():
+            if number < self.pass_number and key not in saved[1]:  # only a replayed epoch has added it
+                kept.value.pop(key, None)
         kept.loaded = dict(_mutable_parts(kept.value))  # the script can now give these parts other names
         kept.digests = _digests(kept.state())
         if isinstance(kept.value, dict):  # the script may have just added a key for its next epoch

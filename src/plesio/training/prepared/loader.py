@@ -99,6 +99,8 @@ class PreparedLoader(LoaderProxy):
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:
         self._loader: DataLoader[Any] = loader
         self._script = script
+        if not getattr(loader, "in_order", True):  # plesio identifies a batch by its position
+            loader.in_order = True
         # torch's protocol Stateful does not see what `__getattr__` returns.
         vars(self).update({x: getattr(loader, x) for x in ("state_dict", "load_state_dict") if hasattr(loader, x)})
         # Whether learners shared the last pass's batches; None: there was no pass yet.
@@ -385,6 +387,9 @@ class PartOf:
 
     def __getitem__(self, index: Any) -> Any:
         return self._data[index]
+
+    def __reduce__(self) -> Any:
+        return copy.copy, (self._data,)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._data, name)

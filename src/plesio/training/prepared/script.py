@@ -189,7 +189,7 @@ class PreparedScript:
         while self.new_optimizers.waiting:  # add them now, because other learners may already have stepped theirs
             self._hooked.adopt(self.new_optimizers.waiting.pop(0))
         if not self.passes:
-            self.samples, self._pass_began = 0, self.moment
+            self.samples, self._pass_began, self.kept.pass_number = 0, self.moment, self.kept.pass_number + 1
         self.resumption.begin_pass(loader_number)
         if not self.passes:
             self._epoch_edits.before_pass(self.optimizer_steps)

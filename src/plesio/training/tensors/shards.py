@@ -34,6 +34,11 @@ def place_of(tensor: Any) -> Place:
     return Place(tuple(offsets), tuple(local(tensor).shape), tuple(tensor.shape))
 
 
+def like_gradient(parameter: Any, values: Tensor) -> Tensor:
+    """Return the values as a gradient of this parameter, whose `grad_dtype` can differ from its dtype."""
+    return like(parameter, values.to(getattr(parameter, "grad_dtype", None) or values.dtype))
+
+
 def like(parameter: Any, values: Tensor) -> Tensor:
     """Move a gradient or an optimizer's state to the parameter's device, and make it a DTensor if the parameter is one.
 

@@ -82,6 +82,7 @@ class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
                 raise httptools.HttpParserError from None
             first = b"%s %s HTTP/%s\r\n" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
             self.parser = httptools.HttpRequestParser(self)
+            self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn does; it ignores that data
             return b"".join([first, *lines, b"\r\n", data[upgrade.args[0] :]])
         return b""
 

@@ -42,6 +42,7 @@ WHOLE_SIZE = (
 PLANS = re.compile(r"backward|^step$|optim|sched|LR|^_?train(?!$|ing$)|_train$|^fit$")
 NO_GRADIENTS = frozenset({"no_grad", "inference_mode"})
 VARIABLES = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")
+COMPREHENSION_ENDS = ("LIST_APPEND", "MAP_ADD", "SET_ADD")
 
 
 class ReadingWarnings:
@@ -113,7 +114,9 @@ def _evaluated_next(code: CodeType, offset: int) -> tuple[str, ...]:
         if loop.opname == "FOR_ITER":
             names = _names(x for x in steps if x.offset < loop.argval)  # up to the loop's end
             evaluates = names & NO_GRADIENTS and "train" not in names and not any(map(PLANS.search, names))
-            return _header(steps[:at], head) if evaluates else ()
+            last = [x.opname for x in steps if x.offset < loop.argval and not x.opname.startswith("JUMP")][-1]
+            if evaluates or last not in COMPREHENSION_ENDS:
+                return _header(steps[:at], head) if evaluates else ()
     return ()
 
 
@@ -125,7 +128,7 @@ def _names(steps: Iterable[dis.Instruction]) -> set[str]:
 def _header(before: list[dis.Instruction], head: dis.Instruction) -> tuple[str, ...]:
     """Return the variables in the header of a `for` statement. `head`: its last instruction, which follows `before`."""
     found = (x for x in before if _line(x) >= _line(head) and x.opname.startswith(VARIABLES))
-    return tuple(x.argval for x in found if isinstance(x.argval, str))
+    return tuple(name for x in found for name in ([x.argval] if isinstance(x.argval, str) else x.argval))  # or a pair
 
 
 def _line(step: dis.Instruction) -> int:
@@ -158,6 +161,6 @@ def divides(code: CodeType, offset: int) -> bool:
             above = max(0, above - 1)
         elif step.opname.startswith("LOAD_"):
             above += dis.stack_effect(step.opcode, step.arg)
-        elif above or step.opname not in ("PRECALL", "CALL"):  # such a call is `len` or `float`
+        elif above or step.opname != "CALL":  # such a call is `len` or `float`
             return False
     return False
