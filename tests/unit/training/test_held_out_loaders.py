@@ -184,6 +184,9 @@ def test_a_function_that_evaluates_is_found_with_two_variables_in_its_loops_head
 
 def test_a_comprehension_does_not_hide_the_loop_that_evaluates() -> None:
     learner = with_held_out()[0]
+    for _ in learner.loaders[0]:
+        learner.model(torch.ones(1, 1)).sum().backward()
+        learner.train()
     learner.model.eval()
     loader = learner.loaders[1]
     batches = len(loader)
