@@ -161,8 +161,11 @@ def test_learners_that_draw_their_own_data_get_other_numbers_unless_they_seed(pl
     assert a[0] == b[0] and (a[1] == b[1]) == seeded
 
 
-def test_a_fork_with_triton_prints_nothing_at_its_end(script, tmp_path):
-    path = script("import sys\nprint('triton' in sys.modules)\n")
+def test_a_fork_with_triton_prints_only_the_scripts_words_at_its_end(script, tmp_path):
+    path = script(
+        "import os, sys\nprint('triton' in sys.modules, flush=True)\n"
+        "class Late:\n    def __del__(self, write=os.write):\n        write(2, b'late')\nlate = Late()\n"
+    )
 
     async def scene() -> None:
         launcher = LocalLauncher(tmp_path / "logs", ["torch._dynamo", "triton"])
@@ -173,7 +176,7 @@ def test_a_fork_with_triton_prints_nothing_at_its_end(script, tmp_path):
             await launcher.close()
 
     asyncio.run(asyncio.wait_for(scene(), 5 * LIMIT_S))
-    assert (tmp_path / "logs/a.log").read_text() == "True\n"
+    assert (tmp_path / "logs/a.log").read_text() == "True\nlate"
 
 
 def test_a_fork_has_torch_loaded_and_its_own_random_numbers(play, script, tmp_path):

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import ctypes
 import gc
 import importlib
 import os
@@ -19,6 +18,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Callable
 
 import msgspec
 
@@ -201,13 +201,14 @@ def _skip_teardown(jobs: list[ProcessJob]) -> None:
         os._exit(0)
 
 
-def _prevent_leak_report() -> None:
-    """Keep Triton, which torch imports, from listing its frozen objects as leaks when the process ends."""
-    if library := sys.modules.get("triton._C.libtriton"):
-        try:
-            ctypes.CDLL(library.__file__)["_ZN8nanobind6detail17set_leak_warningsEb"](False)
-        except AttributeError, OSError:
-            atexit.register(gc.unfreeze)  # this works with any build, but delays each child's end
+class StderrMuter:
+    """Mutes stderr when Python deletes it. Afterwards, Triton would list its frozen objects as leaks.
+
+    `gc.unfreeze` would prevent that, too. But it would delay the end of each child by seconds.
+    """
+
+    def __del__(self, dup2: Callable[..., int] = os.dup2, open: Callable[..., int] = os.open) -> None:
+        dup2(open("/dev/null", 1), 2)  # uses no globals, because they are gone by now
 
 
 def main() -> None:
@@ -226,7 +227,8 @@ def main() -> None:
             importlib.import_module(module)
     gc.freeze()  # so that a child's garbage collector does not copy memory that it shares with the zygote
     gc.enable()
-    _prevent_leak_report()
+    if "triton" in sys.modules:
+        vars(sys)["plesio_muter"] = StderrMuter()  # Python clears `sys` after all other modules
     job = Zygote(launcher).serve()
     if job:
         jobs.append(job)
