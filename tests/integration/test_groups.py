@@ -48,7 +48,7 @@ def assert_as_alone(folder: Path, script: str) -> None:
 @pytest.mark.parametrize(
     ("ranks", "strategy", "script", "alone"),
     [
-        pytest.param(3, "sync", "fsdp", "alone", marks=pytest.mark.newer),  # torch 2.6 has FSDP only for GPUs
+        (3, "sync", "fsdp", "alone"),
         (3, "'localsgd(every=4)'", "replicas", "alone"),
         pytest.param(3, "async", "pipeline", "alone", marks=slow),
         pytest.param(2, "'localsgd(every=4)'", "tp", "unclipped", marks=slow),

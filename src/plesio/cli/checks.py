@@ -16,7 +16,7 @@ from plesio.wire.expiry import RENEW, Expiry
 
 OLDEST_PYTHON = (3, 14)
 SLOW_IMPORT = "its import has not ended after"
-OLDEST_TORCH = (2, 9)
+OLDEST_TORCH = (2, 10)
 GB, MB = 10**9, 10**6
 A_PAST_UNIX_S = 1_735_689_600  # start of 2025; a clock that shows an earlier time is wrong
 SAME_PLESIO = "install the same version of plesio on both machines"
