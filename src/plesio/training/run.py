@@ -17,6 +17,7 @@ from zlib import crc32
 import numpy as np
 
 from plesio.errors import UserError
+from plesio.processes.launcher import check_supervised
 from plesio.records import Dataset
 from plesio.training.prepared.interface import StateKeeper
 
@@ -35,8 +36,7 @@ class Unit:
 
     def __init__(self, epoch: int, index: int, dataset: Dataset, order: np.ndarray[Any, Any]) -> None:
         self.epoch, self.index = epoch, index
-        self.start = index * dataset.unit_size
-        self.stop = min(self.start + dataset.unit_size, dataset.n_samples)
+        self.start, self.stop = index * dataset.unit_size, min((index + 1) * dataset.unit_size, dataset.n_samples)
         self.samples = order[self.start : self.stop]
 
     def __len__(self) -> int:
@@ -286,6 +286,7 @@ class Run(StateKeeper):
 
     def _join(self, models: list[Any], optimizers: list[Any], evaluate: Callable[..., float] | None) -> LearnerEngine:
         """Join the run with these models, and leave it when the process exits."""
+        check_supervised()  # comes first, because Python 3.15's workers import the script again after such an error
         if self._engine is not None:
             raise UserError("run.learner(...) or run.prepare(...) was called twice, but a process can be one learner only")
         engine = self._engine = self._make_engine(self._settings, models, optimizers, evaluate)
@@ -364,8 +365,7 @@ class Run(StateKeeper):
                 f"allows {self._steps_per_unit}; set `steps` to the number of steps that your loop takes in one unit"
             )
         if self._engine is not None:
-            ends = self._in_unit and self._steps_in_unit == self._steps_per_unit
-            self._engine.step(tokens, loss, ends)
+            self._engine.step(tokens, loss, self._in_unit and self._steps_in_unit == self._steps_per_unit)
 
 
 @functools.lru_cache(2)

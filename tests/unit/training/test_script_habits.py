@@ -5,11 +5,13 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
+import multiprocessing
 import pickle
 from collections import UserDict
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -18,11 +20,13 @@ from torch.jit._script import script as jit_script  # its public name ended with
 from torch.utils.data import DataLoader, DistributedSampler
 
 from plesio.errors import UserError
+from plesio.processes.launcher import check_supervised
 from plesio.processes.logs import LOG_VARIABLE
 from plesio.training.learner.last_rate import LastRate
 from plesio.training.prepared.losses import GuessedLoss
 from plesio.training.prepared.order import BatchOrder
 from plesio.training.prepared.script import PreparedScript
+from plesio.training.run import Run
 from plesio.training.tensors.models import tensors_of
 from tests.unit.training.test_prepared_loader import BATCH, Dealer, Engine, Learner, learners, numbers, trained
 
@@ -192,3 +196,13 @@ def test_set_epoch_in_short_loops_costs_no_sample_or_gets_a_warning(kind: Any, c
         assert learner.loaders[0].sampler.epoch == epoch
     is_even, has_warned = sorted(seen) == sorted([*range(40)] * 3), "were trained twice" in capsys.readouterr().err
     assert (is_even, has_warned) == ((True, False) if kind is DistributedSampler else (False, True))
+
+
+def test_a_worker_that_imports_an_unguarded_script_again_gets_the_same_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python 3.15's fork server ignores the first error, and its workers inherit the run."""
+    monkeypatch.setattr(multiprocessing.current_process(), "_inheriting", True, raising=False)
+    run, model = Run(mock.Mock(), first=True), torch.nn.Linear(1, 1)
+    run._make_engine = lambda *_: mock.Mock(join=check_supervised)
+    for _ in range(2):
+        with pytest.raises(UserError, match="put the training under"):
+            run.learner(model, torch.optim.SGD(model.parameters()))

@@ -56,7 +56,6 @@ class LearnerEngine:
 
     def join(self) -> None:
         """Join the run, and load its newest version into the model. Raises UserError if the run refuses the learner."""
-        launcher.check_supervised()
         self.participant.join()
         self.participant.came_late = self.push_log.base is not None and self.push_log.base.number > 0
         self.meter.phase, self.meter.left_s = "training", time.monotonic()

@@ -128,7 +128,8 @@ def _names(steps: Iterable[dis.Instruction]) -> set[str]:
 def _header(before: list[dis.Instruction], head: dis.Instruction) -> tuple[str, ...]:
     """Return the variables in the header of a `for` statement. `head`: its last instruction, which follows `before`."""
     found = (x for x in before if _line(x) >= _line(head) and x.opname.startswith(VARIABLES))
-    return tuple(name for x in found for name in ([x.argval] if isinstance(x.argval, str) else x.argval))  # or a pair
+    # One instruction can load two variables.
+    return tuple(name for x in found for name in ([x.argval] if isinstance(x.argval, str) else x.argval))
 
 
 def _line(step: dis.Instruction) -> int:
