@@ -29,7 +29,7 @@ class Registry(dict[str, str]):
         self.group = group
 
     def check(self, name: str) -> None:
-        """Raise UnknownName if `name` is not registered. The error suggests a similar name. Does not import the class."""
+        """Raise UnknownName, with a similar name or all names, if `name` is not registered. Does not import the class."""
         known = {*self, *_installed(self.group)}
         if name not in known:
             similar = difflib.get_close_matches(name, known, n=1)

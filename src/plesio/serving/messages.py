@@ -113,7 +113,7 @@ class ReplicaStatus(WireMessage, frozen=True):
     """The heartbeat of a replica that is ready.
 
     `versions`: the model versions that it has, oldest first.
-    `trouble`: why no new version can arrive.
+    `trouble`: why the replica does not serve the run's newest weights; '' if it does.
     `epoch`: increases each time the replica loses a stage; see StageChain.
     `switching`: whether a new version waits for the running streams to end. New streams must wait until then, too.
     """

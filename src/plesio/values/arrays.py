@@ -76,7 +76,7 @@ def from_buffer(kind: int, spec: DtypeSpec, shape: tuple[int, ...], buffer: memo
 def _from_array(numpy: Any, value: np.ndarray[Any, Any]) -> ArrayParts:
     if type(value) not in (numpy.ndarray, numpy.memmap):
         name = type(value).__name__
-        raise CannotSend(f"a {name} would arrive as a plain array; send numpy.asarray(value) or its parts instead")
+        raise CannotSend(f"a {name} would arrive as a plain array; send numpy.asarray(value), and a mask or unit separately")
     if value.dtype.hasobject:
         raise CannotSend("an array of Python objects cannot be sent; send a list, or an array of numbers or strings")
     spec, shape = _spec(value.dtype), value.shape

@@ -44,7 +44,7 @@ class CallProtocol:
 
 
 async def refuse(link: CallLink, request: Any, payload: Buffer) -> Buffer:
-    raise WireError(f"{type(request).__name__} is not a request for this process")
+    raise WireError(f"this process does not handle a request of type {type(request).__name__} on this connection")
 
 
 class CallLink:

@@ -71,7 +71,10 @@ class StackFile:
         self._ticks: dict[int, int] = {}  # the CPU time of each thread at the last `probe`
 
     def enable(self) -> None:
-        """Call this in the slot's process, before it imports a library that may handle these signals itself."""
+        """Let this process write a thread's stack to the file when it gets a fatal signal or PROBE.
+
+        Call this in the slot's process, before it imports a library that has its own handlers for signals.
+        """
         faulthandler.enable(self._descriptor, all_threads=False)
         faulthandler.register(PROBE, self._descriptor, all_threads=False)
 

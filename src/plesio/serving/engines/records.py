@@ -107,7 +107,7 @@ class RecordEngine:
 
     @property
     def trouble(self) -> str:
-        """Why answers can come from other weights than those of their version."""
+        """A warning if the user's class has replaced or overwritten the run's weights; otherwise ''."""
         return self._rebuilt or (self._overwritten and OVERWRITTEN.format(self._overwritten))
 
     @property

@@ -74,7 +74,7 @@ def _first_counts(tx: RunTransaction, name: str) -> list[tuple[int, int]]:
 
 
 def bounded(tx: RunTransaction, push: Contribution) -> Contribution:
-    """Return the push. If its counts of tokens or steps cannot be true, use other learners' counts instead, and warn."""
+    """Return the push. If its counts of tokens or steps cannot be true, use the usual counts, and warn once per learner."""
     durable, largest, name = tx.durable, tx.volatile.largest_pushes, push.contributor
     # Further learners only raise the limits, so one is usually enough.
     others = list(itertools.islice(_of_others(tx, name, SEARCHED), 1))

@@ -277,7 +277,10 @@ def describe(samples: list[Any]) -> str:
 
 
 def _tensors_in(value: Any, depth: int) -> list[torch.Tensor]:
-    """Return the plain tensors in an object such as PyTorch Geometric's Data. Its other values can differ by process."""
+    """Return the plain tensors in an object, such as PyTorch Geometric's Data.
+
+    The object's other values are left out, because they can differ between processes.
+    """
     if isinstance(value, torch.Tensor):
         is_plain = value.layout == torch.strided and not (value.is_meta or value.is_nested or value.is_quantized)
         return [value.detach()] if is_plain and type(value) is torch.Tensor else []

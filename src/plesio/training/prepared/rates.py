@@ -276,7 +276,7 @@ class PastRates:
 
 
 def _flattens(rates: list[float]) -> bool:
-    """Return whether rates fall ever more slowly after their peak. Such a schedule, as 1 / sqrt(step), has no end."""
+    """Return whether the rate's decay slows down after its peak. Such a schedule, e.g. 1 / sqrt(step), has no last step."""
     peak = rates.index(max(rates))
     middle = rates[(peak + len(rates)) // 2]
     return middle - rates[-1] < 0.7 * (rates[peak] - middle)

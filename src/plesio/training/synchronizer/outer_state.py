@@ -307,9 +307,10 @@ class OuterState:
         return Update({span: self._encode(codec, span, mean) for span, mean in means}, rows).to_bytes()
 
     def _encode_change(self, ranges: Sequence[Range], rows: dict[int, Rows], text: str = "") -> tuple[str, bytes]:
-        """Encode these ranges of theta - shadow, the change that learners lack. Later changes correct the codec's errors.
+        """Encode `theta - shadow` in these ranges: the change that the learners do not have yet.
 
-        With a lossless codec, encode theta itself instead. This takes no more bytes, and is exact. `text`: another codec.
+        The decoded change is added to `shadow`, so the next change corrects the codec's error. With a lossless codec,
+        encode `theta` itself; that is exact, and needs no more bytes. `text`: a codec to use instead of the run's codec.
         """
         assert self.layout is not None
         lossless, packets = not self._changes.needs_feedback, {}

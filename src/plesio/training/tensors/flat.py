@@ -233,7 +233,7 @@ def unpack_state(data: bytes | memoryview) -> tuple[Layout, Tensor, Mapping[str,
         file = TensorFile(data)
         layout = Layout.from_json(file.read("plesio.layout").numpy().tobytes().decode())
         if layout.numel * layout.dtype.itemsize > len(data):
-            raise ValueError("it is smaller than its parameters")
+            raise ValueError("the data has fewer bytes than the parameters in its header need")
         flat = torch.empty(layout.numel, dtype=layout.dtype)
         for name, view in layout.named(flat).items():
             file.read(name, view)
