@@ -112,3 +112,23 @@ def test_a_learner_whose_upload_has_overtaken_its_order_must_connect_again(tmp_p
         assert channel.abort.call_count == 1
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("number", [0, 30, 40])
+def test_after_a_roll_back_no_upload_poses_as_an_earlier_version(number: int, tmp_path: Path) -> None:
+    """Otherwise, pruning would keep the uploaded file, and delete the run's own snapshots."""
+
+    async def main() -> None:
+        run = Uploads(tmp_path)
+        first = await run.start()
+        name = (tmp_path / first.snapshot).rename(tmp_path / "snapshot-1-40.safetensors").name
+        run.order(e.LoadState(SPEC, 2, Version(1, 40), name, ()))
+        run.order(e.DonateState(GUEST, 1, False))
+        await run.obey()
+        run.upload(GUEST, 1337.0, Version(2, number))
+        await run.obey()
+        await run.synchronizer.writer.wait()
+        assert run.synchronizer.versions.newest == Version(2, 40)
+        assert [path.name for path in tmp_path.glob("snapshot-*")] == [name]
+
+    asyncio.run(main())

@@ -84,6 +84,7 @@ class Versions:
         self.ends: tuple[int, ...] = ()  # number of the last version in each finished phase
         self.steps = 0  # how many optimizer steps of all learners the newest version contains
         self.newest: Version | None = None
+        self._began = 0  # the number of the version with which this lineage began; the earlier ones belong to other lineages
         self.needs_first = False  # whether the run has no version yet; `newest` is None after `give_up`, too
         self.state_of: Version | None = None  # the version whose parameters the driver holds
         self.held: dict[PushId, HeldPush] = {}
@@ -121,7 +122,7 @@ class Versions:
         self.held.clear()
         self.history.clear()
         self.newest = self.state_of = None
-        self.needs_first = order.version is None
+        self.needs_first, self._began = order.version is None, 0 if order.version is None else order.version.number
         self.digest = ""
         self.created.clear()  # the learners' models have changed since their scripts created them
         self.waiting = set(subscribers)
@@ -284,7 +285,7 @@ class Versions:
             return (Version(self.lineage, 0) if self.needs_first else None), []
         if self.snapshot is not None and version <= self.snapshot.version:
             return None, [self.snapshot]  # saved while the upload was queued
-        made = version.lineage == self.lineage and version.number <= self.newest.number
+        made = version.lineage == self.lineage and self._began < version.number <= self.newest.number
         return (version if made and self.strategy_of(version.number).kind == "replicated" else None), []
 
     @property
