@@ -24,6 +24,7 @@ from chaos.processes import children
 from chaos.waiting import wait_for
 from plesio.batch import Progress, map_records, work
 from plesio.batch.flow import TasksInFlight, busy_maps
+from plesio.batch.inputs import Input
 from plesio.errors import TaskFailed, UserError
 from plesio.pool.client import Client
 
@@ -684,3 +685,33 @@ def test_a_map_says_that_it_ignores_the_options_of_a_task(client: Client, tmp_pa
     (file := tmp_path / "with_options.py").write_text("import plesio\n@plesio.task(timeout_s=2)\ndef same(x): return x")
     map_records(f"{file}:same", make(tmp_path / "in.jsonl", 1), tmp_path / "out", pool=client)
     assert "ignores the options of `@plesio.task` (timeout_s)" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["part-00000.jsonl", "dead.jsonl"])
+def test_a_restart_does_not_delete_its_own_input(client: Client, tmp_path: Path, name: str) -> None:
+    out = tmp_path / "out"
+    (tmp_path / "in.jsonl").write_text('4\n"no number"\n')
+    map_records("math:sqrt", tmp_path / "in.jsonl", out, pool=client)
+    with pytest.raises(UserError, match="is inside the output"):
+        map_records("builtins:repr", out / name, out, pool=client, restart=True)
+    assert results(out) == [2.0] and len(dead(out)) == 1
+
+
+@pytest.mark.parametrize("count", [10, 300_000], ids=["shorter", "as long"])
+def test_a_map_does_not_finish_if_its_input_is_written_again(
+    client: Client, tmp_path: Path, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, position = tmp_path / "in.txt", Input.position
+    source.write_text("old\n" * 300_000)
+    os.utime(source, (0, 0))
+    pending = ["new\n" * count]
+
+    def rewrite(self: Input, records: int) -> Any:
+        if pending:
+            source.write_text(pending.pop())
+        return position(self, records)
+
+    monkeypatch.setattr(Input, "position", rewrite)
+    with pytest.raises(UserError, match="in.txt has changed while plesio read it"):
+        map_records("builtins:sorted", source, tmp_path / "out", pool=client, batched=True, batch=20_000)
+    assert '"end"' not in (tmp_path / "out" / "manifest.jsonl").read_text()

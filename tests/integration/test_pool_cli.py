@@ -597,6 +597,9 @@ def test_messages_are_put_and_taken_and_the_log_shows_tasks_and_times(
         assert queue("get").split() == ["1"]
         assert queue("get", "--count", "0", "--json") == {"messages": ["two", "three", [4]]}
         queue("get", code=1)
+        refusal = queue("put", "1", "2", str(2**80), "4", code=2)
+        assert "message 3: " in refusal and "has the 2 messages before it" in refusal
+        assert queue("get", "--count", "0", "--json") == {"messages": [1, 2]}
         future = client.submit("math:gcd", 12, 18)
         assert future.result(60) == 6
         told = log("--task", future.name)

@@ -12,7 +12,7 @@ import hashlib
 import itertools
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -40,6 +40,10 @@ HEAD_BYTES = 1 << 16  # how much of the first file the fingerprint covers
 HASHED_BYTES, HASHED_FILES = 1 << 28, 10_000  # `Input.content` reads an input that is not larger than this
 WRITTEN = "written "  # `Input.content` begins with this if it has only the files' dates
 DATE_KEYS = ("ETag", "etag", "LastModified", "Last-Modified", "mtime", "created")  # of `info`, in fsspec's file systems
+CHANGED = (
+    "{} has changed while plesio read it, so old and new records may be mixed. Wait until the file is complete, and start "
+    "again; give `plesio map` the option --restart"
+)
 OTHER_STDIN = (
     "stdin has other records than in the run that wrote this output; replace the output with --restart, or choose "
     "another --out"
@@ -58,16 +62,19 @@ class Input:
     """Reads the raw records of an input, and knows how far it has read. Only one caller may use it at a time.
 
     `fs`: the fsspec file system, or None for files on this machine. `root`: paths in records are relative to this folder.
-    `name`: identifies the input in later runs, in any working directory.
+    `name`: identifies the input in later runs, in any working directory. `written_ns`: when each local file was written.
     """
 
-    def __init__(self, fs: Any, name: str, paths: list[str], sizes: list[int], format: str, root: str) -> None:
+    def __init__(
+        self, fs: Any, name: str, paths: list[str], sizes: list[int], format: str, root: str, written_ns: Sequence[int] = ()
+    ) -> None:
         self.fs = fs
         self.name = name
         self.paths = paths
         self.sizes = sizes
         self.format = format
         self.root = root
+        self._written = written_ns
         self.offset = 0
         self._digest = hashlib.sha256()  # of the records that were read from stdin
         self._file: BinaryIO | None = None
@@ -184,8 +191,19 @@ class Input:
     def _files(self) -> Iterator[BinaryIO]:
         for number, path in enumerate(self.paths):
             self._file, self._number = None, number
-            with self._open(path) as file:
+            with self._unchanged(number), self._open(path) as file:
                 yield file
+
+    @contextlib.contextmanager
+    def _unchanged(self, number: int) -> Iterator[None]:
+        """After the block, raise UserError if a local file was written since `find`."""
+        if not self._written:
+            yield
+            return
+        with open(self.paths[number], "rb") as file:  # a reader may close its own file
+            yield
+            if os.fstat(file.fileno()).st_mtime_ns != self._written[number]:
+                raise UserError(CHANGED.format(self.paths[number]))
 
     def read_file(self, number: int) -> dict[str, Any]:
         """Return a whole file as a raw record."""
@@ -207,12 +225,12 @@ class Input:
             self._file = raw
             if not path.endswith(COMPRESSED):
                 yield raw
-                return
-            from fsspec.compression import compr
-            from fsspec.utils import infer_compression
+            else:
+                from fsspec.compression import compr
+                from fsspec.utils import infer_compression
 
-            with compr[infer_compression(path)](raw, mode="rb") as file:
-                yield file
+                with compr[infer_compression(path)](raw, mode="rb") as file:
+                    yield file
 
     def fraction(self) -> float | None:
         """Return how much of the input has been read, from 0 to 1, or None if its size is unknown."""
@@ -247,7 +265,7 @@ class Input:
         if not all(map(os.path.isfile, self.paths)) or self.name == "-":
             return ""
         if sum(self.sizes) > HASHED_BYTES or len(self.paths) > HASHED_FILES:
-            return f"{WRITTEN}{self._written_ns()}"
+            return f"{WRITTEN}{sum(self._written)}"
         digest = hashlib.sha256()
         for path in self.paths:
             try:
@@ -259,10 +277,7 @@ class Input:
 
     def stamp(self) -> str:
         """Return a text that changes with the fingerprint, and also if a file on this machine is written again."""
-        return f"{self.fingerprint()} {self._written_ns() if self.fs is None else 0}"
-
-    def _written_ns(self) -> int:
-        return sum(os.stat(path).st_mtime_ns for path in self.paths)
+        return f"{self.fingerprint()} {sum(self._written)}"
 
 
 def find(name: str, format: str = "") -> Input:
@@ -290,7 +305,8 @@ def find(name: str, format: str = "") -> Input:
     format = format or _guess_format(name, paths, is_folder)
     if is_folder and format == "parquet":
         folders.refuse_tables(fs, path, paths)
-    return Input(fs, path if fs is None else name, paths, sizes, format, root)
+    written_ns = [os.stat(file).st_mtime_ns for file in paths] if fs is None else []
+    return Input(fs, path if fs is None else name, paths, sizes, format, root, written_ns)
 
 
 def _locate(name: str) -> tuple[Any, str]:

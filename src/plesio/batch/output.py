@@ -112,6 +112,7 @@ class Output:
         self._part: BinaryIO | None = None
         self._open = OpenPart()
         self._began_s = 0.0
+        self._seen = b""  # the manifest, as this object has last read or written it
 
     @property
     def records(self) -> int:
@@ -159,41 +160,56 @@ class Output:
                 f"records have changed, {self.folder} has outdated results; add --restart to compute all results again"
             )
         if self.completed.parts:
-            manifest = (self.folder / MANIFEST).read_bytes()[: self.completed.size_bytes]
-            warn_of_changed_parts(None, str(self.folder), manifest.splitlines())
+            warn_of_changed_parts(None, str(self.folder), self._seen[: self.completed.size_bytes].splitlines())
         self.completed.header = header
         return header
 
+    def _manifest_bytes(self) -> bytes:
+        try:
+            return (self.folder / MANIFEST).read_bytes()
+        except FileNotFoundError:
+            return b""
+
     def _read(self) -> Completed:
-        completed = Completed()
-        with contextlib.suppress(FileNotFoundError):
-            for line in (self.folder / MANIFEST).read_bytes().splitlines(keepends=True):
-                if not line.endswith(b"\n"):
-                    break
-                if completed.header is None:
-                    formats.check(self.folder / MANIFEST, line, formats.MAP_MANIFEST, UserError)
-                try:
-                    completed.add(_decode(line))
-                except msgspec.MsgspecError as error:
-                    raise UserError(
-                        f"{self.folder / MANIFEST} is not a manifest of `plesio map`: {error}; choose another --out"
-                    ) from error
-                completed.size_bytes += len(line)
+        completed, self._seen = Completed(), self._manifest_bytes()
+        for line in self._seen.splitlines(keepends=True):
+            if not line.endswith(b"\n"):
+                break
+            if completed.header is None:
+                formats.check(self.folder / MANIFEST, line, formats.MAP_MANIFEST, UserError)
+            try:
+                completed.add(_decode(line))
+            except msgspec.MsgspecError as error:
+                raise UserError(
+                    f"{self.folder / MANIFEST} is not a manifest of `plesio map`: {error}; choose another --out"
+                ) from error
+            completed.size_bytes += len(line)
         return completed
+
+    def _lock(self) -> BinaryIO:
+        """Lock the folder. Raises UserError if another map has used it meanwhile, e.g. while a worker loaded its model."""
+        file = _locked_manifest(self.folder)
+        if self._manifest_bytes() != self._seen:
+            file.close()
+            raise UserError(
+                f"another `plesio map` has written to {self.folder} since this one began; choose another --out, or run this "
+                "command again"
+            )
+        return file
 
     @contextlib.contextmanager
     def replacing(self) -> Iterator[None]:
-        """Lock a finished output while the caller replaces its files. Read the manifest again before and after that."""
-        with _explained(self.folder), _locked_manifest(self.folder):
-            self.completed = self._read()
+        """Lock a finished output while the caller replaces its files. Read the manifest again after that."""
+        with _explained(self.folder), self._lock():
             yield
             self.completed = self._read()
 
     def begin(self) -> None:
         """Lock the folder, and delete unfinished parts. Raises UserError if it is locked, OutputFailed if a write fails."""
         with _explained(self.folder):
-            self._manifest = _locked_manifest(self.folder)
+            self._manifest = self._lock()
             self._manifest.truncate(self.completed.size_bytes)
+            self._seen = self._seen[: self.completed.size_bytes]
             for path in self.folder.iterdir():
                 number = PART_NAME.fullmatch(path.name)
                 if path.name == OPEN_PART or (number and int(number[1]) >= self.completed.parts):
@@ -256,10 +272,11 @@ class Output:
 
     def _add_to_manifest(self, entry: Header | OutputPart | End) -> None:
         assert self._manifest is not None
-        self._manifest.write(msgspec.json.encode(entry) + b"\n")
+        self._manifest.write(line := msgspec.json.encode(entry) + b"\n")
         self._manifest.flush()
         os.fsync(self._manifest.fileno())
         self.completed.add(entry)
+        self._seen += line
 
     def end(self) -> None:
         """Complete the last part, and record that all records have been handled."""

@@ -52,6 +52,7 @@ from plesio.wire import token_file as tokens
 from plesio.wire.addresses import is_loopback
 from plesio.wire.tls import load as load_tls
 
+REMOVE = "remove this folder, unless a pool uses it"
 SPEC_FILE, MODEL, INDEX = "run.json", "model.safetensors", "model.safetensors.index.json"  # INDEX: of a model in parts
 MODEL_FILES = (MODEL, INDEX, "model-?.safetensors", "model-??.safetensors")  # the last two: of a run with several models
 UNUSUAL = {  # key of `units` in summary.json -> words to print after its count, if the count is not 0
@@ -171,7 +172,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         stores.warn_of_visible_password(store, say)
     if new and run_dir.exists():
         live = ". If the run is live on another machine, add --standby to be its standby" if options.store else ""
-        other = f"continue it: `plesio resume {run_dir}`" if (run_dir / SPEC_FILE).exists() else "remove this folder"
+        other = f"continue it: `plesio resume {run_dir}`" if (run_dir / SPEC_FILE).exists() else REMOVE
         raise UserError(f"{run_dir} exists already; choose another --name, or {other}{live}")
     if options.rewind and not store and (options.url or spec.ranks > 1):
         raise UserError("--rewind needs a run without --ranks, and with --dir it needs --store; omit --rewind")
@@ -179,8 +180,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         _check_resumable(run_dir, bool(store))
     scripts.check(spec.script)
     address = read_address(options.listen, "--listen")
-    tls = load_tls(options.tls, serves=True) if options.tls else None
-    if tls and store:
+    if (tls := load_tls(options.tls, serves=True) if options.tls else None) and store:
         stores.check_verified(store)
     if spec.ranks > 1 and (store or options.url or options.region):
         raise UserError("--ranks cannot be combined with --store, PLESIO_STORE, --dir or --region; omit these, or --ranks")

@@ -13,7 +13,7 @@ import typer
 from plesio.cli import tasks
 from plesio.cli.options import POOL, AsJson, Folder, Tls, To, TokenFile, open_client, pool_command, read_value
 from plesio.cli.output import print_json, say, show_record, show_rows
-from plesio.errors import LeaseLost, UserError, WireError
+from plesio.errors import CannotSend, LeaseLost, UserError, WireError
 from plesio.pool.core.options import DEFAULT_QUEUE
 
 if TYPE_CHECKING:
@@ -137,7 +137,12 @@ def put(
     queue = client.queue(name)
     sent, broken = [], 0
     for word in words:
-        sent.append(queue.put(message := read_value(word), priority))
+        try:
+            sent.append(queue.put(message := read_value(word), priority))
+        except CannotSend as error:
+            for future in sent:
+                future.result()
+            raise UserError(f"message {len(sent) + 1}: {error}. The queue has the {len(sent)} messages before it") from error
         broken += isinstance(message, str) and word.startswith("{")
     for future in sent:
         future.result()

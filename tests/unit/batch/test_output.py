@@ -233,3 +233,15 @@ def test_a_failed_write_names_the_folder_and_the_reason(tmp_path: Path, monkeypa
     output.close()
     monkeypatch.undo()
     assert opened(tmp_path / "out").records == 0
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_run_does_not_replace_what_another_one_has_written_during_its_setup(tmp_path: Path, restart: bool) -> None:
+    slow = Output(tmp_path, 10)
+    slow.resume(Header("", "mod:other", *HEADER[1:]), restart)
+    written = write_all(tmp_path)
+    with pytest.raises(UserError, match="another `plesio map` has written"):
+        slow.begin()
+    with pytest.raises(UserError, match="another `plesio map` has written"), slow.replacing():
+        pass
+    assert contents(tmp_path) == written and opened(tmp_path).completed.ended
