@@ -38,6 +38,7 @@ def reports_about(message: Any, payload: bytes, subscribed: bool = True) -> list
     if subscribed:
         synchronizer.learners.subscribe(channel, A, 1, "x")
     if isinstance(message, m.StateUpload):
+        synchronizer.versions.newest, synchronizer.versions.needs_first = None, True
         asyncio.run(synchronizer._take_upload(message, memoryview(payload)))
     else:
         part = MessagePart(id="1.1", offset=0, total=len(payload), body=m.encode(message))
