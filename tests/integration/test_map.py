@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gzip
 import io
 import json
@@ -687,13 +688,15 @@ def test_a_map_says_that_it_ignores_the_options_of_a_task(client: Client, tmp_pa
     assert "ignores the options of `@plesio.task` (timeout_s)" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize("name", ["part-00000.jsonl", "dead.jsonl"])
+@pytest.mark.parametrize("name", ["out/part-00000.jsonl", "out/dead.jsonl", "links"])
 def test_a_restart_does_not_delete_its_own_input(client: Client, tmp_path: Path, name: str) -> None:
     out = tmp_path / "out"
     (tmp_path / "in.jsonl").write_text('4\n"no number"\n')
     map_records("math:sqrt", tmp_path / "in.jsonl", out, pool=client)
+    (tmp_path / "links").mkdir()
+    (tmp_path / "links" / "a.jsonl").symlink_to(out / "part-00000.jsonl")
     with pytest.raises(UserError, match="is inside the output"):
-        map_records("builtins:repr", out / name, out, pool=client, restart=True)
+        map_records("builtins:repr", tmp_path / name, out, pool=client, restart=True)
     assert results(out) == [2.0] and len(dead(out)) == 1
 
 
@@ -712,6 +715,21 @@ def test_a_map_does_not_finish_if_its_input_is_written_again(
         return position(self, records)
 
     monkeypatch.setattr(Input, "position", rewrite)
-    with pytest.raises(UserError, match="in.txt has changed while plesio read it"):
+    with pytest.raises(UserError, match="in.txt was written while plesio read it"):
         map_records("builtins:sorted", source, tmp_path / "out", pool=client, batched=True, batch=20_000)
-    assert '"end"' not in (tmp_path / "out" / "manifest.jsonl").read_text()
+    assert '"end"' not in (tmp_path / "out" / "manifest.jsonl").read_text() and "new" not in results(tmp_path / "out")
+
+
+def test_a_retry_does_not_read_an_input_that_was_written_during_its_setup(client: Client, tmp_path: Path) -> None:
+    source, out = tmp_path / "in.jsonl", tmp_path / "out"
+    source.write_text('4\n"x"\n9\n')
+    os.utime(source, (0, 0))
+    map_records("math:sqrt", source, out, pool=client)
+
+    def connect() -> Any:
+        source.write_text("1\n100\n1\n")
+        return contextlib.nullcontext(client)
+
+    with pytest.raises(UserError, match="in.jsonl was written while"):
+        map_records("math:sqrt", source, out, pool=connect, retry_failed=True)
+    assert results(out) == [2.0, 3.0]

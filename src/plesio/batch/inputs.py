@@ -40,10 +40,6 @@ HEAD_BYTES = 1 << 16  # how much of the first file the fingerprint covers
 HASHED_BYTES, HASHED_FILES = 1 << 28, 10_000  # `Input.content` reads an input that is not larger than this
 WRITTEN = "written "  # `Input.content` begins with this if it has only the files' dates
 DATE_KEYS = ("ETag", "etag", "LastModified", "Last-Modified", "mtime", "created")  # of `info`, in fsspec's file systems
-CHANGED = (
-    "{} has changed while plesio read it, so old and new records may be mixed. Wait until the file is complete, and start "
-    "again; give `plesio map` the option --restart"
-)
 OTHER_STDIN = (
     "stdin has other records than in the run that wrote this output; replace the output with --restart, or choose "
     "another --out"
@@ -78,6 +74,7 @@ class Input:
         self.offset = 0
         self._digest = hashlib.sha256()  # of the records that were read from stdin
         self._file: BinaryIO | None = None
+        self._watched: BinaryIO | None = None
         self._number = 0  # the index of the file that is being read
 
     @property
@@ -101,7 +98,16 @@ class Input:
 
         After each yield, `self.offset` is the `Position.offset` of the next record.
         """
-        return self._read_stdin(start, count) if self.name == "-" else self._read(start, count)
+        for chunk in self._read_stdin(start, count) if self.name == "-" else self._read(start, count):
+            self._check_unchanged()
+            yield chunk
+
+    def is_inside(self, folder: Path) -> bool:
+        """Return whether one of the files is in this folder, or is a link into it."""
+        if self.fs is not None or self.name == "-" or not folder.is_dir():
+            return False
+        prefix = os.path.join(folder.resolve(), "")
+        return any(os.path.realpath(path).startswith(prefix) for path in self.paths)
 
     def position(self, records: int) -> Position:
         """Return the position after the last record that was yielded. `records`: how many records come before it."""
@@ -191,19 +197,21 @@ class Input:
     def _files(self) -> Iterator[BinaryIO]:
         for number, path in enumerate(self.paths):
             self._file, self._number = None, number
-            with self._unchanged(number), self._open(path) as file:
+            with self._watching(path), self._open(path) as file:
                 yield file
 
     @contextlib.contextmanager
-    def _unchanged(self, number: int) -> Iterator[None]:
-        """After the block, raise UserError if a local file was written since `find`."""
-        if not self._written:
+    def _watching(self, path: str) -> Iterator[None]:
+        """Keep a local file open for `_check_unchanged`, because a reader may close its own file. Check it at the end."""
+        with open(path, "rb") if self._written else contextlib.nullcontext() as self._watched:
             yield
-            return
-        with open(self.paths[number], "rb") as file:  # a reader may close its own file
-            yield
-            if os.fstat(file.fileno()).st_mtime_ns != self._written[number]:
-                raise UserError(CHANGED.format(self.paths[number]))
+            self._check_unchanged()
+
+    def _check_unchanged(self) -> None:
+        """Raise UserError if the file that is being read was written since `find`."""
+        file = self._watched
+        if file is not None and not file.closed and os.fstat(file.fileno()).st_mtime_ns != self._written[self._number]:
+            raise UserError(f"{self.current_path} was written while plesio read it; try again when it is complete")
 
     def read_file(self, number: int) -> dict[str, Any]:
         """Return a whole file as a raw record."""

@@ -109,7 +109,7 @@ def map_records(
         raise UserError("--then-require is given, but no second function; add one with --then")
     if source.fs is None and Path(out).resolve().is_relative_to(Path(source.name).resolve()):
         raise UserError(f"the output {out} is inside the input, so it would be read as input; choose another --out")
-    if source.fs is None and source.name != "-" and Path(source.name).resolve().is_relative_to(Path(out).resolve()):
+    if source.is_inside(Path(out)):
         raise UserError(f"the input {input} is inside the output {out}, so the map could delete it; choose another --out")
     second = "" if then is None else stages[1].fn
     header = Header("", stages[0].fn, batched, source.name, source.format, source.fingerprint(), second, source.content())
