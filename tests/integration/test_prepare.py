@@ -131,3 +131,8 @@ def test_a_learner_that_was_killed_comes_back_with_the_state_of_the_other_one(tm
     first, second = (dict(map(str.split, (tmp_path / f"{n}.txt").read_text().splitlines())) for n in range(2))
     common = first.keys() & second.keys()
     assert len(common) > 20 and all(first[version] == second[version] for version in common)
+
+
+def test_a_script_may_change_the_default_device(tmp_path: Path) -> None:
+    train(tmp_path, script=SCRIPT.with_name("default_device.py"), strategy="decoupled")
+    assert (load_file(tmp_path / "run" / "model.safetensors")["1.weight"] < 0.9).all()

@@ -107,7 +107,9 @@ def encode_stages(stages: Sequence[Stage], tensor: Tensor, states: Sequence[Any]
 
 def empty_bytes(size_bytes: int) -> Tensor:
     """Return uninitialised memory: (size_bytes,) uint8. Numpy allocates it, because torch would not reuse freed memory."""
-    return torch.from_numpy(np.empty(size_bytes, np.uint8)) if size_bytes else torch.empty(0, dtype=torch.uint8)
+    if not size_bytes:
+        return torch.empty(0, dtype=torch.uint8, device="cpu")
+    return torch.from_numpy(np.empty(size_bytes, np.uint8))
 
 
 def copy_from_payload(out: Tensor, payload: Payload, offset_bytes: int) -> Tensor:

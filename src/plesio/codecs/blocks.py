@@ -174,7 +174,7 @@ class Blocks(Stage, ABC):
     def _write_chunk(self, loops: Any, chunk: Chunk, head: Payload) -> None:
         size_bytes = chunk.rows.numel() * self.bits // 8
         if loops is not None:
-            codes = chunk.codes if len(chunk.codes) == size_bytes else torch.empty(size_bytes, dtype=torch.uint8)
+            codes = chunk.codes if len(chunk.codes) == size_bytes else chunk.codes.new_empty(size_bytes)
             rows, packed = chunk.rows.numpy(), codes.numpy().reshape(len(chunk.rows), -1)
             if self.quantise_compiled(loops, rows, chunk.scales, packed, head, chunk.padding) != -1:
                 raise not_finite(self)
@@ -194,7 +194,7 @@ class Blocks(Stage, ABC):
 
     def counts(self, rows: int, padding: int) -> Tensor:
         """Return the number of values in each row, without the padding: (rows,) float64."""
-        counts = torch.full((rows,), float(self.block), dtype=torch.float64)
+        counts = torch.full((rows,), float(self.block), dtype=torch.float64, device="cpu")
         counts[-1] -= padding
         return counts
 
@@ -207,7 +207,7 @@ class Blocks(Stage, ABC):
 
     def read(self, payload: Payload, numel: int, dtype: torch.dtype) -> Iterator[tuple[int, Tensor]]:
         step, arrays = CHUNK // self.block * self.block, self.arrays(payload, numel)
-        buffer = torch.empty(min(step, numel))
+        buffer = torch.empty(min(step, numel), device="cpu")
         for start in range(0, numel, step):
             values = buffer[: numel - start]
             self._read_rows(arrays, start, values, None)
@@ -244,7 +244,7 @@ class Blocks(Stage, ABC):
                 self._read_rows(arrays, start, piece, weight)
 
         def add_converted(start: int, piece: Tensor) -> None:
-            values = torch.empty(len(piece))
+            values = torch.empty(len(piece), device="cpu")
             for arrays, weight in given:
                 self._read_rows(arrays, start, values, None)
                 piece.add_(saturated(values, dtype), alpha=weight)
@@ -341,5 +341,5 @@ def unpack(packed: Tensor, bits: int) -> Tensor:
     """Return the codes that `pack` packed. packed: (n,) uint8. Returns (n * 8 / bits,) uint8."""
     if bits == 8:
         return packed
-    shifts = torch.arange(0, 8, bits, dtype=torch.uint8)
+    shifts = torch.arange(0, 8, bits, dtype=torch.uint8, device="cpu")
     return ((packed[:, None] >> shifts) & ((1 << bits) - 1)).view(-1)

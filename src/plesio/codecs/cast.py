@@ -47,7 +47,7 @@ class Cast(Stage):
 
     def read(self, payload: Payload, numel: int, dtype: torch.dtype) -> Iterator[tuple[int, Tensor]]:
         sent = self.target or dtype
-        buffer = torch.empty(min(CHUNK, numel), dtype=sent)
+        buffer = torch.empty(min(CHUNK, numel), dtype=sent, device="cpu")
         for start in range(0, numel, CHUNK):
             yield start, copy_from_payload(buffer[: numel - start], payload, start * sent.itemsize).to(dtype)
 
@@ -57,7 +57,7 @@ class Cast(Stage):
         sent = self.target or dtype
 
         def add(start: int, piece: Tensor) -> None:
-            values = torch.empty(len(piece), dtype=sent)
+            values = torch.empty(len(piece), dtype=sent, device="cpu")
             for payload, weight in zip(payloads, weights, strict=True):
                 piece.add_(copy_from_payload(values, payload, start * sent.itemsize).to(dtype), alpha=weight)
 

@@ -98,7 +98,7 @@ class Pairs:
         low = (rows >= -small).long() + (rows >= small)
         below = levels.gather(1, low)
         up = noise.uniform(rows, first) * (levels.gather(1, low + 1) - below) < rows - below
-        return pack(torch.tensor(PAIR_CODES, dtype=torch.uint8)[(low + up).cpu()], 2)
+        return pack(torch.tensor(PAIR_CODES, dtype=torch.uint8, device="cpu")[(low + up).cpu()], 2)
 
 
 def _loop_arrays(rows: Tensor, scales: Tensor, noise: Noise, first: int, bits: int) -> list[Any]:
@@ -124,7 +124,7 @@ def magnitude_sums(rows: Tensor) -> Tensor:
     loops = kernels.compiled_loops_for("chance", rows)
     if loops is None:
         return rows.double().abs().sum(1)
-    found = torch.empty(len(rows), dtype=torch.float64)
+    found = torch.empty(len(rows), dtype=torch.float64, device="cpu")
     run_on_threads(loops.sums, [rows.numpy(), found.numpy()])
     return found
 
@@ -134,7 +134,7 @@ def row_tops(rows: Tensor) -> Tensor:
     loops = kernels.compiled_loops_for("chance", rows)
     if loops is None:
         return largest_magnitudes(rows)
-    found = torch.empty(len(rows))
+    found = torch.empty(len(rows), device="cpu")
     run_on_threads(loops.tops, [rows.numpy(), found.numpy().view(np.int32)])
     return found
 

@@ -69,7 +69,7 @@ class Codebook(SixteenLevels):
 
     def init(self, like: Tensor) -> Fitted:
         """Return the levels of NF4, from which the first fit starts."""
-        return Fitted(torch.tensor(NORMAL), -1.0)
+        return Fitted(torch.tensor(NORMAL, device="cpu"), -1.0)
 
     def prepare(self, flat: Tensor, head: Tensor, state: Fitted | None) -> Fitted:
         """Write the levels into the head. They are fitted to the first tensor, and again when their error has grown."""

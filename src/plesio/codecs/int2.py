@@ -48,7 +48,7 @@ class Int2(Blocks):
         return pair, (~rows.signbit()).to(torch.uint8) << 1 | larger.to(torch.uint8)
 
     def levels(self, head: Payload) -> Tensor:
-        return torch.tensor([-1.0, -1.0, 1.0, 1.0])
+        return torch.tensor([-1.0, -1.0, 1.0, 1.0], device="cpu")
 
     def dequantise(self, codes: Tensor, scales: Tensor, head: Payload) -> Tensor:
         return super().dequantise(codes, torch.where(codes & 1 == 1, scales[:, 1], scales[:, 0]), head)

@@ -32,7 +32,7 @@ class Int4(Blocks):
 
     def levels(self, head: Payload) -> Tensor:
         """Return which multiple of the scale each code means. Code 0, which plesio never writes, means -7."""
-        return torch.arange(-OFFSET, OFFSET, dtype=torch.float32).clamp_(min=-LEVELS)
+        return torch.arange(-OFFSET, OFFSET, dtype=torch.float32, device="cpu").clamp_(min=-LEVELS)
 
     def quantise_compiled(self, loops: Any, rows: Any, scales: Any, codes: Any, head: Payload, padding: int) -> int:
         return run_on_threads(loops.encode_int4, [rows, scales, codes])

@@ -38,7 +38,7 @@ class Int8(Blocks):
 
     def levels(self, head: Payload) -> Tensor:
         """Return which multiple of the scale each code means. Code 128, which plesio never writes, means -127."""
-        return torch.arange(256, dtype=torch.uint8).view(torch.int8).float().clamp_(min=-LEVELS)
+        return torch.arange(256, dtype=torch.uint8, device="cpu").view(torch.int8).float().clamp_(min=-LEVELS)
 
     def quantise_compiled(self, loops: Any, rows: Any, scales: Any, codes: Any, head: Payload, padding: int) -> int:
         return run_on_threads(loops.encode_int8, [rows, scales, codes.view(np.int8)])

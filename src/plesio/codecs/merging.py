@@ -41,7 +41,7 @@ def merged(
         into = _sum_of_whole(packets, weights, into)
     adders = [] if step is None else list(_adders(packets, parts, weights))
     step = step or PIECE
-    buffer = torch.empty(min(step, numel), dtype=sums_dtype(packets)) if into is None else into
+    buffer = torch.empty(min(step, numel), dtype=sums_dtype(packets), device="cpu") if into is None else into
     for start in range(0, numel, step):
         piece = buffer[: numel - start] if into is None else into[start : start + step]
         if adders:

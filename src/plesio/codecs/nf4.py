@@ -33,7 +33,7 @@ def thresholds_between(levels: Tensor) -> Tensor:
     return (middles(levels) * LEVEL_STEPS).round().to(torch.int16)
 
 
-THRESHOLDS = thresholds_between(torch.tensor(LEVELS))
+THRESHOLDS = thresholds_between(torch.tensor(LEVELS, device="cpu"))
 
 
 @dataclass(frozen=True, repr=False)
@@ -69,7 +69,7 @@ class NF4(SixteenLevels):
     name: ClassVar[str] = "nf4"
 
     def levels(self, head: Payload) -> Tensor:
-        return torch.tensor(LEVELS)
+        return torch.tensor(LEVELS, device="cpu")
 
     def thresholds(self, head: Payload) -> Tensor:
         return THRESHOLDS if type(self) is NF4 else super().thresholds(head)  # a subclass may have other levels

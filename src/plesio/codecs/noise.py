@@ -34,7 +34,7 @@ class Noise:
 
     def starts(self, first: int, rows: int, block: int) -> Tensor:
         """Return the hash's input at the start of each row: (rows,) int32. first: the first value's index in the tensor."""
-        positions = torch.arange(rows, dtype=torch.int64) * block + first
+        positions = torch.arange(rows, dtype=torch.int64, device="cpu") * block + first
         return ((positions * STEP + self.start) & ALL_32).to(torch.int32)
 
     def uniform(self, rows: Tensor, first: int) -> Tensor:

@@ -49,7 +49,7 @@ class PowerSGD(Stage):
         return None if sides is None else self._first_q(sides[1]).to(like.device)
 
     def _first_q(self, columns: int) -> Tensor:
-        return torch.randn(columns, self.rank, generator=torch.Generator().manual_seed(SEED))
+        return torch.randn(columns, self.rank, generator=torch.Generator().manual_seed(SEED), device="cpu")
 
     def inner_shape(self, shape: Shape) -> Shape:
         """Return the shape of the inner tensor, which contains P, then Q."""

@@ -61,7 +61,7 @@ class RandomK(Picks):
         if not bool(flat.isfinite().all()):  # otherwise a NaN that is not picked would be lost silently
             raise CodecError(f"codec {self!r} cannot encode NaN or Inf; check the loss")
         seed = state or 0
-        side.copy_(torch.tensor([seed]).view(torch.uint8))
+        side.copy_(torch.tensor([seed], device="cpu").view(torch.uint8))
         return _random_indices(seed, len(flat), self.of), seed + 1
 
     def indices(self, side: Payload, numel: int) -> Tensor:

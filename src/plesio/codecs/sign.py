@@ -33,7 +33,7 @@ class Sign(Blocks):
         return round_scales(means, top, 1), (~rows.signbit()).to(torch.uint8)
 
     def levels(self, head: Payload) -> Tensor:
-        return torch.tensor([-1.0, 1.0])
+        return torch.tensor([-1.0, 1.0], device="cpu")
 
     def quantise_compiled(self, loops: Any, rows: Any, scales: Any, codes: Any, head: Payload, padding: int) -> int:
         sums = np.empty(len(rows), np.float64)

@@ -140,9 +140,9 @@ class StageFormat:
         Also write side information into side: (side_bytes,) uint8. The default implementation writes none. It returns
         the tensor with the precision of this stage: it encodes the tensor, and decodes it again.
         """
-        payload = torch.empty(self.payload_bytes(tensor.numel(), tensor.dtype), dtype=torch.uint8)
+        payload = torch.empty(self.payload_bytes(tensor.numel(), tensor.dtype), dtype=torch.uint8, device="cpu")
         after = self.write(tensor.detach().reshape(-1), payload, state)
-        decoded = torch.empty(tensor.shape, dtype=tensor.dtype)
+        decoded = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
         self.read_into(payload.numpy().data, decoded.view(-1))
         return decoded, after
 

@@ -74,7 +74,7 @@ def _leaves(state: Any, name: str) -> dict[str, Tensor | int | float]:
 def _as_tensor(leaf: Tensor | int | float) -> Tensor:
     if isinstance(leaf, Tensor):
         return leaf.detach().cpu().clone(memory_format=torch.contiguous_format)
-    return torch.tensor(leaf, dtype=torch.int64 if isinstance(leaf, int) else torch.float64)
+    return torch.tensor(leaf, dtype=torch.int64 if isinstance(leaf, int) else torch.float64, device="cpu")
 
 
 def _loaded(codec: Codec, form: Any, name: str, tensors: Mapping[str, Tensor]) -> Any:

@@ -71,7 +71,7 @@ class TopK(Picks):
         loops = kernels.compiled_loops_for("topk", flat[: whole * BLOCK]) if flat.dtype == torch.float32 else None
         if loops is None or self.keep % 2 or not flat.is_contiguous():
             return super().split(tensor, side, state)
-        inner, count = torch.empty(self.picked(len(flat))), whole * self.keep
+        inner, count = torch.empty(self.picked(len(flat)), device="cpu"), whole * self.keep
         arrays = [flat[: whole * BLOCK].numpy(), side[: _packed_bytes(count)].numpy(), inner[:count].numpy()]
         rows = [array.reshape(whole, -1) for array in arrays]
         run_on_threads(loops.pick_largest, rows, buffer_values=3 * BLOCK + 1)
@@ -121,7 +121,7 @@ class TopK(Picks):
         if len(indices) and not (bool((indices.diff() > 0).all()) and int(indices[-1]) < numel):
             raise self._bad_indices()
 
-    def _block_starts(self, numel: int, device: torch.device | None = None) -> Tensor:
+    def _block_starts(self, numel: int, device: torch.device | str = "cpu") -> Tensor:
         """Return where the block of each picked value starts, as an index in the tensor: (picked,) int64."""
         return torch.arange(0, max(numel, 1), BLOCK, device=device).repeat_interleave(self.keep)[: self.picked(numel)]
 

@@ -107,7 +107,7 @@ class GatheredPackets(Hook):
         """See Hook.__call__. Encodes now, and decodes when all packets have arrived."""
         group, buffer, gradients = _group(state), bucket.buffer(), bucket.gradients()
         sizes = [self.codec.wire_bytes(each.shape, each.dtype) for each in gradients]
-        sent = torch.zeros(sum(sizes), dtype=torch.uint8)
+        sent = torch.zeros(sum(sizes), dtype=torch.uint8, device="cpu")
         parameters = bucket.parameters()
         after = [self._write(*each) for each in zip(parameters, gradients, torch.split(sent, sizes), strict=True)]
         device = buffer.device if dist.get_backend(group) == "nccl" else torch.device("cpu")

@@ -158,7 +158,9 @@ def _to_tensor(spec: DtypeSpec, shape: tuple[int, ...], buffer: memoryview | byt
     import torch
 
     dtype: torch.dtype = getattr(torch, str(spec))
-    return torch.frombuffer(buffer, dtype=dtype).view(shape) if len(buffer) else torch.empty(shape, dtype=dtype)
+    if not len(buffer):
+        return torch.empty(shape, dtype=dtype, device="cpu")
+    return torch.frombuffer(buffer, dtype=dtype).view(shape)
 
 
 def _check_size(shape: tuple[int, ...], item_bytes: int, buffer: memoryview | bytearray) -> None:

@@ -91,6 +91,16 @@ def test_encoding_produces_the_same_bytes_as_on_the_cpu(text: str, device: torch
 
 
 @pytest.mark.parametrize("text", TEXTS)
+def test_the_default_device_of_torch_changes_nothing(text: str) -> None:
+    for tensor in list(matrices()):
+        packet, into = first_packet(parse(text), tensor), torch.zeros_like(tensor).contiguous()
+        with torch.device("meta"):
+            again, decoded = first_packet(parse(text), tensor), decode(packet)
+            accumulate(packet, into, 1.0)
+        assert again.to_bytes() == packet.to_bytes() and torch.equal(decoded, decode(packet)) and torch.equal(into, decoded)
+
+
+@pytest.mark.parametrize("text", TEXTS)
 def test_a_packet_is_decoded_and_added_on_the_device(text: str, device: torch.device) -> None:
     for tensor in matrices():
         packet = first_packet(parse(text), tensor)

@@ -178,7 +178,7 @@ def decode(stage, payload, offset_bytes, out, weight, levels) -> None:
     offset_bytes: where the scales start. levels: (16,) float32, or None if codes are not indices of levels.
     """
     encoded = device_payload(stage, out.numel(), out.device)
-    staged = torch.empty(len(encoded), dtype=torch.uint8, pin_memory=out.is_cuda)
+    staged = torch.empty(len(encoded), dtype=torch.uint8, pin_memory=out.is_cuda, device="cpu")
     encoded.copy_(copy_from_payload(staged, payload, offset_bytes), non_blocking=True)
     decode_on_device(stage, encoded, out, weight, encoded if levels is None else levels.to(out.device))
 

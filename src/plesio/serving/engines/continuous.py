@@ -188,7 +188,7 @@ def sample(logits: Tensor, sampling: Sampling, position: int) -> int:
         weights, order = scores.softmax(0).sort(descending=True, stable=True)
         scores[order[int(torch.searchsorted(weights.cumsum(0), sampling.top_p)) + 1 :]] = -torch.inf
     generator = torch.Generator().manual_seed(crc32(f"{sampling.seed} {position}".encode()))
-    return int((scores - (-torch.rand(len(scores), generator=generator).log()).log()).argmax())
+    return int((scores - (-torch.rand(len(scores), generator=generator, device="cpu").log()).log()).argmax())
 
 
 @torch.inference_mode()
@@ -211,7 +211,7 @@ def prepare_model(model: Any, stage: Any = None) -> int:
     context = getattr(config, "max_position_embeddings", None) or 2048
     if rope.get("rope_type") == "longrope":  # beyond this length, one long sequence would change the others' positions
         context = rope.get("original_max_position_embeddings", context)
-    ids = torch.randint(config.vocab_size, (2, 6), generator=torch.Generator().manual_seed(0)).to(model.device)
+    ids = torch.randint(config.vocab_size, (2, 6), generator=torch.Generator().manual_seed(0), device="cpu").to(model.device)
     received, cache = None if stage is None else stage.example(ids), KeyValueCache()
 
     def run(step: PackedStep) -> Tensor:

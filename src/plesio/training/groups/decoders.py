@@ -123,7 +123,8 @@ class DecoderStage:
     def example(self, tokens: Tensor) -> Tensor | None:
         """Return something that the previous stage could send for these tokens."""
         weight, shape = next(self._own[0].parameters()), (*tokens.shape, self.model.config.hidden_size)
-        return None if self.first else torch.randn(shape, generator=torch.Generator().manual_seed(0)).to(weight)
+        generator = torch.Generator().manual_seed(0)
+        return None if self.first else torch.randn(shape, generator=generator, device="cpu").to(weight)
 
     @torch.no_grad()
     def check(self) -> None:

@@ -134,7 +134,7 @@ def batch_checksum(batch: Any) -> list[float]:
     """Return numbers that depend on the values in a batch, and on their order."""
     tensors = (x.detach().reshape(-1) for x in tree_leaves(batch) if isinstance(x, Tensor) and x.layout == torch.strided)
     samples = (x[:: len(x) // 256 + 1].cpu().double().abs() for x in tensors)
-    return [float(x @ torch.arange(1.0, len(x) + 1, dtype=x.dtype)) for x in samples]
+    return [float(x @ torch.arange(1.0, len(x) + 1, dtype=x.dtype, device="cpu")) for x in samples]
 
 
 def all_equal(checksums: Sequence[Sequence[float]]) -> bool:

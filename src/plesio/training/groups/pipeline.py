@@ -6,8 +6,8 @@ import functools
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -20,7 +20,7 @@ from plesio.training.groups.activations import encode_tensors
 from plesio.training.groups.division import CHECKED_STEPS, OTHER_BATCHES, all_equal, batch_checksum
 from plesio.training.groups.ranks import Ranks
 from plesio.training.groups.stages import as_input, as_tuple
-from plesio.training.tensors.seeds import mix
+from plesio.training.tensors.seeds import mix, of_torch
 
 
 def share_by_speed(seconds: Sequence[float], count: int) -> list[int]:
@@ -114,7 +114,7 @@ class Pipeline:
             pairs = zip(self._seconds, seconds, strict=True)
             self._seconds = [(old + new) / 2 if old and new else old or new for old, new in pairs]
             self._log(loss=sum(sums))
-        return torch.tensor(sum(sums), dtype=torch.float64)
+        return torch.tensor(sum(sums), dtype=torch.float64, device="cpu")
 
     @torch.no_grad()
     def predict(self, inputs: Tensor) -> Tensor:
@@ -131,13 +131,9 @@ class Pipeline:
                     outputs[micro] = ranks.take([(last, (*key, micro))])[1][0].to(self._device)
         return torch.cat([outputs[micro] for micro in range(len(parts))])
 
-    @contextmanager
-    def _own_random_numbers(self) -> Iterator[None]:
+    def _own_random_numbers(self) -> AbstractContextManager[None]:
         """Keep the script's random numbers equal on all ranks, although their layers draw different amounts."""
-        seed = mix(int(torch.randint(1 << 62, ())), self._rank)
-        with torch.random.fork_rng([]):
-            torch.default_generator.manual_seed(seed)
-            yield
+        return of_torch(mix(int(torch.randint(1 << 62, (), device="cpu")), self._rank))
 
     @property
     def _device(self) -> torch.device:

@@ -22,7 +22,7 @@ from plesio.training.groups import decoders
 from plesio.training.groups.division import TIED
 from plesio.training.groups.messages import COPIES
 from plesio.training.groups.ranks import Ranks
-from plesio.training.tensors.seeds import mix
+from plesio.training.tensors.seeds import mix, of_torch
 
 Measure = Callable[[], tuple[list[float], list[int]]]  # returns each layer's seconds and bytes
 Layer = nn.Module | Callable[[], nn.Module]
@@ -136,8 +136,7 @@ def _made(layer: Layer, index: int) -> nn.Module:
     """
     if isinstance(layer, nn.Module):
         return layer
-    with torch.random.fork_rng([]):
-        torch.default_generator.manual_seed(mix(torch.initial_seed(), index))
+    with of_torch(mix(torch.initial_seed(), index)):
         return layer()
 
 

@@ -13,6 +13,8 @@ from plesio.processes.launcher import ProcessSpec
 from plesio.training.core import names
 from plesio.training.groups import messages as m
 
+BEFORE_SCRIPT = "plesio.training.learner.loads:watch", "plesio.training.tensors.graphs:watch"
+
 
 class LocalRanks(msgspec.Struct, frozen=True):
     """`size`: the ranks of each learner. `chosen`: those on this machine; () for all. `host`: where they listen.
@@ -39,7 +41,7 @@ class LocalRanks(msgspec.Struct, frozen=True):
     def adapt(self, spec: ProcessSpec) -> ProcessSpec:
         """Return `spec` with the functions to call before a script, and the settings that a run with ranks needs."""
         if spec.script:
-            spec = msgspec.structs.replace(spec, setup=("plesio.training.learner.loads:watch",))
+            spec = msgspec.structs.replace(spec, setup=BEFORE_SCRIPT)
         if self.size == 1:
             return spec
         member, _, rank = spec.name.partition(".")

@@ -18,7 +18,7 @@ from plesio.training.learner.privacy import warn_of_opacus
 from plesio.training.learner.step_calls import has_stepped
 from plesio.training.learner.user_optimizers import UserOptimizers
 from plesio.training.strategies.base import Kind
-from plesio.training.tensors import buffers, extra_states, shards
+from plesio.training.tensors import buffers, extra_states, graphs, shards
 from plesio.training.tensors.configs import UploadedConfigs
 from plesio.training.tensors.flat import Copy, Layout, Range, state_parts
 from plesio.training.tensors.frozen import FrozenParameters
@@ -59,7 +59,7 @@ class Replica:
         self.optimizers = UserOptimizers(optimizers, self.layout, self.parameters, frozen, tensors.inert)
         warn_of_opacus(self.parameters)
         self.kind: Kind | None = None  # 'replicated', 'served' or 'local'; see Strategy.kind
-        self._scratch = torch.empty(self.layout.numel, dtype=self.layout.dtype)  # only the size of one range is used
+        self._scratch = self.layout.new_flat()  # only the size of one range is used
         self.base = torch.empty_like(self._scratch)
         self.anchor = torch.empty_like(self._scratch)
         self.residual: Tensor | None = None
@@ -100,7 +100,7 @@ class Replica:
         for index, parameter in enumerate(self.parameters):
             own, base = shards.local(parameter).detach(), self.layout.view(self.base, index)
             if index in self.layout.sparse and not whole:
-                used = gradient.rows[index].indices if index in gradient.rows else torch.zeros(0, dtype=torch.int64)
+                used = gradient.rows[index].indices if index in gradient.rows else base.new_zeros(0, dtype=torch.int64)
                 own, base = own[used], base[used]
             if parameter not in self.overwritten and not torch.equal(own.cpu(), base):
                 raise UserError(
@@ -298,7 +298,7 @@ class Replica:
     def drop_gradients(self) -> None:
         """Drop gradients that the user's loop has accumulated, because their units now belong to other learners."""
         for parameter in self.parameters:
-            parameter.grad = None
+            graphs.drop_gradient(parameter)
 
     def reset_buffers(self) -> None:
         """Copy the base's buffers into the model, to undo changes by forward passes whose optimizer step is ignored."""

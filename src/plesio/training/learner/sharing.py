@@ -158,7 +158,7 @@ class StrongTensor:
         while True:
             value, version = self.read()
             if self.compare_and_set(version, new := change(value)):
-                return torch.as_tensor(new)
+                return torch.as_tensor(new, device="cpu")
 
 
 class EventualTensor:
@@ -191,7 +191,7 @@ class EventualTensor:
             if self._error:
                 raise UserError(self._error)
             if self.merge == "max" and self._entries:
-                value = torch.maximum(self.get(), torch.as_tensor(value).detach().cpu())
+                value = torch.maximum(self.get(), torch.as_tensor(value, device="cpu").detach())
             # The clock orders the writes of learners that have not heard of each other, and those after a restart.
             stamp = max([time.time_ns() // 1000, *(entry.stamp + 1 for entry in self._entries.values())])
             shared.merge_entry(self._entries, SharedEntry(stamp, self._client.identity()[0], _encode(self._key, value)))
@@ -239,7 +239,7 @@ def _covers(have: dict[str, int], wanted: dict[str, int]) -> bool:
 
 def _encode(key: str, value: Any) -> bytes:
     try:
-        data = values.encode(torch.as_tensor(value).detach().cpu().clone())
+        data = values.encode(torch.as_tensor(value, device="cpu").detach().clone())
     except (TypeError, ValueError, RuntimeError) as error:
         raise UserError(f"the shared tensor {key!r} takes a tensor or numbers, not a {type(value).__name__}") from error
     if len(data) > shared.TENSOR_BYTES:
@@ -249,7 +249,7 @@ def _encode(key: str, value: Any) -> bytes:
 
 
 def _decode(data: bytes) -> Tensor:
-    return torch.as_tensor(values.decode(data)).clone()
+    return torch.as_tensor(values.decode(data), device="cpu").clone()
 
 
 def _copy(initial: Tensor | None) -> Tensor | None:

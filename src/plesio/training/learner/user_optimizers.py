@@ -270,7 +270,7 @@ class UserOptimizers:
 
     def record_nothing(self) -> None:
         """Record gradients of zero, for a push in a round in which this learner steps no optimizer."""
-        self.recorded = Values(torch.zeros(self.layout.numel, dtype=self.layout.dtype), self.layout.ranges(dense=True))
+        self.recorded = Values(self.layout.new_flat().zero_(), self.layout.ranges(dense=True))
         self._step = MeanStep((None,) * len(self.steppers), tuple(range(len(self.parameters))))
 
     def _changes(self) -> float:
@@ -368,14 +368,14 @@ class UserOptimizers:
             kept = all(p.grad is g for p, g in zip(self.parameters, gradients, strict=True))
             if not kept or self._changes() != versions:
                 raise UserError(self._refusal(optimizer, "calls its closure after it has changed the parameters"))
-            return torch.tensor(loss, dtype=torch.float64)
+            return torch.tensor(loss, dtype=torch.float64, device="cpu")
 
         return repeat
 
     def export(self) -> dict[str, Tensor]:
         """Return the optimizers' states and settings as named tensors, for a learner that joins later. Makes no copy."""
         settings = to_tensor([self._initial, self._settings()])
-        mark = {NEEDS_STATE: torch.ones(1)} if self._needs_state else {}
+        mark = {NEEDS_STATE: torch.ones(1, device="cpu")} if self._needs_state else {}
         return {**export_state(self.steppers, self.parameters), SETTINGS: settings, **mark}
 
     def load(self, tensors: Mapping[str, Tensor]) -> None:

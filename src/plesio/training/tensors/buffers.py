@@ -102,7 +102,7 @@ def unpack(data: bytes, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
         buffer = None if name.startswith(FROZEN) else like.get(name)
         if buffer is None or len(raw) != buffer.numel() * buffer.element_size():
             raise CodecError(f"received {len(raw)} bytes for a buffer {name[:80]!r}, which does not fit the model")
-        values[name] = torch.frombuffer(bytearray(raw), dtype=buffer.dtype) if raw else torch.empty(0)
+        values[name] = torch.frombuffer(bytearray(raw), dtype=buffer.dtype) if raw else torch.empty(0, device="cpu")
         values[name] = values[name].view(buffer.shape)
         _check_finite(name, values[name])
     return values

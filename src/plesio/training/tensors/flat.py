@@ -154,6 +154,10 @@ class Layout:
         names = [self.names[i] for i, _ in parts]
         return Layout(names, shapes, self.dtype, untrained=[name for name in self.untrained if name in names])
 
+    def new_flat(self) -> Tensor:
+        """Return an uninitialized flat vector, (numel,). It is on the CPU, also after `torch.set_default_device`."""
+        return torch.empty(self.numel, dtype=self.dtype, device="cpu")
+
     def view(self, flat: Tensor, index: int) -> Tensor:
         """Return the view of `flat` for parameter `index`, in that parameter's shape."""
         return flat[self.starts[index] : self.starts[index + 1]].view(self.shapes[index])
@@ -234,7 +238,7 @@ def unpack_state(data: bytes | memoryview) -> tuple[Layout, Tensor, Mapping[str,
         layout = Layout.from_json(file.read("plesio.layout").numpy().tobytes().decode())
         if layout.numel * layout.dtype.itemsize > len(data):
             raise ValueError("the data has fewer bytes than the parameters in its header need")
-        flat = torch.empty(layout.numel, dtype=layout.dtype)
+        flat = layout.new_flat()
         for name, view in layout.named(flat).items():
             file.read(name, view)
         return layout, flat, file

@@ -110,8 +110,7 @@ def _seeded(generator: Any, seed: int) -> Any:
 @contextmanager
 def shared(seed: int) -> Iterator[None]:
     """Within the block, random numbers depend only on `seed`. Afterwards, torch, numpy and Python continue as before."""
-    with restored():
-        torch.default_generator.manual_seed(seed)
+    with restored(), of_torch(seed):
         np.random.seed(seed)
         random.seed(seed)
         yield
@@ -120,10 +119,27 @@ def shared(seed: int) -> Iterator[None]:
 @contextmanager
 def restored() -> Iterator[None]:
     """After the block, torch, numpy and Python continue as if the block had drawn no random numbers."""
-    before = torch.get_rng_state(), np.random.get_state(), random.getstate()
+    before = np.random.get_state(), random.getstate()
     try:
+        with of_torch(None):
+            yield
+    finally:
+        np.random.set_state(before[0])
+        random.setstate(before[1])
+
+
+@contextmanager
+def of_torch(seed: int | None) -> Iterator[None]:
+    """Seed torch's global generators for the block, unless `seed` is None. Afterwards, they continue as before.
+
+    This includes the generators of the GPUs, if CUDA has started.
+    """
+    before = [(x, x.get_state()) for x in (torch.default_generator, *torch.cuda.default_generators)]
+    try:
+        if seed is not None:
+            for generator, _ in before:
+                generator.manual_seed(seed)
         yield
     finally:
-        torch.set_rng_state(before[0])
-        np.random.set_state(before[1])
-        random.setstate(before[2])
+        for generator, state in before:
+            generator.set_state(state)

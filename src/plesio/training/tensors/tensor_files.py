@@ -99,7 +99,7 @@ class TensorFile(Mapping[str, Tensor]):
 
     def read(self, name: str, out: Tensor | None = None) -> Tensor:
         """Copy a tensor into new memory, or into `out`, which must be contiguous. Raises ValueError if it does not fit."""
-        out = torch.empty(self.shapes[name], dtype=self._dtypes[name]) if out is None else out
+        out = torch.empty(self.shapes[name], dtype=self._dtypes[name], device="cpu") if out is None else out
         if (tuple(out.shape), out.dtype) != (self.shapes.get(name), self._dtypes.get(name)):
             raise ValueError(f"it has no tensor {name!r} of shape {tuple(out.shape)} and {out.dtype}")
         _bytes_of(out)[:] = np.frombuffer(self._data[name], np.uint8)

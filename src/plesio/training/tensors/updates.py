@@ -43,7 +43,9 @@ class Rows(NamedTuple):
 
     def to_sparse(self, shape: tuple[int, ...]) -> Tensor:
         """Raises RuntimeError if the rows do not fit. Without this check, torch would write outside of the parameter."""
-        return torch.sparse_coo_tensor(self.indices[None], self.values, shape, is_coalesced=True, check_invariants=True)
+        return torch.sparse_coo_tensor(
+            self.indices[None], self.values, shape, is_coalesced=True, check_invariants=True, device="cpu"
+        )
 
 
 NO_ROWS: Mapping[int, Rows] = MappingProxyType({})
@@ -122,7 +124,7 @@ class Update(NamedTuple):
                 raise CodecError(f"the row indices of {layout.names[index]!r} in a push must rise, from 0 to {count - 1}")
 
     def decode(self, layout: Layout) -> Values:
-        flat = torch.empty(layout.numel, dtype=layout.dtype)  # the parts that are never written take no memory
+        flat = layout.new_flat()  # the parts that are never written take no memory
         for (start, stop), packet in self.packets.items():
             codecs.decode(packet, flat[start:stop])
         return Values(flat, tuple(self.packets), self.rows)
@@ -157,7 +159,7 @@ def gradient_values(
         if gradient is not None and index in layout.sparse:
             rows[index] = Rows.of(gradient)
         dense.append(local(parameter).new_zeros(()).expand(layout.shapes[index]) if gradient is None else gradient)
-    found = Values(torch.empty(layout.numel, dtype=layout.dtype), layout.ranges(dense=True), rows)
+    found = Values(layout.new_flat(), layout.ranges(dense=True), rows)
     layout.gather(dense, found.flat, found.ranges)
     for part in (*(x for (x,) in found.beside()), *(x.values for x in rows.values())) if scale is not None else ():
         part.div_(scale)  # type: ignore[arg-type]

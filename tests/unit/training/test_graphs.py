@@ -1,0 +1,48 @@
+"""What plesio does about CUDA graphs, with a stand-in for torch's class. test_gpu_scripts.py uses real graphs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+
+from plesio.errors import UserError
+from plesio.training.learner.replica import Replica
+from plesio.training.tensors import graphs
+
+
+@pytest.fixture
+def graph(monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.setattr(graphs, "_hooks", [])
+    kind = type("Graph", (), {"capture_begin": lambda self, pool=None: None, "capture_end": lambda self: None})
+    monkeypatch.setattr(torch.cuda, "CUDAGraph", kind)
+    monkeypatch.delattr(torch.accelerator, "Graph", raising=False)
+    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+    graphs.watch()
+    return kind()
+
+
+def test_a_step_is_refused_only_during_a_capture(graph: Any) -> None:
+    optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+    graph.capture_begin(pool=1)
+    try:
+        with pytest.raises(UserError, match="Capture only the forward and backward pass"):
+            optimizer.step()
+    finally:
+        graph.capture_end()
+    optimizer.step()
+
+
+def test_after_a_capture_dense_gradients_are_dropped_in_place(graph: Any) -> None:
+    model = torch.nn.Sequential(torch.nn.Embedding(3, 2, sparse=True), torch.nn.Linear(2, 1))
+    replica = Replica([model], [torch.optim.SGD(model.parameters())], None)
+    model(torch.tensor([1])).backward()
+    replica.drop_gradients()
+    assert [x.grad for x in model.parameters()] == [None] * 3
+    graph.capture_begin()
+    model(torch.tensor([1])).backward()
+    graph.capture_end()
+    captured = model[1].weight.grad
+    replica.drop_gradients()
+    assert model[1].weight.grad is captured and not captured.any() and model[0].weight.grad is None
