@@ -9,6 +9,7 @@ import resource
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -18,12 +19,13 @@ from chaos.pool_processes import PoolProcesses
 from chaos.processes import children
 from chaos.tcp_relay import Relay
 from chaos.waiting import wait_for
-from plesio.errors import CannotSend, TaskFailed, TokenRefused, UserError, WireError
+from plesio.errors import CannotSend, NotStored, TaskFailed, TokenRefused, UserError, WireError
 from plesio.pool import protocol
 from plesio.pool.client.client import Client, open_client
 from plesio.pool.client.dial import Address
 from plesio.pool.core import stimuli as s
 from plesio.pool.segments import shares_in
+from plesio.pool.transfers.remote import RemoteShares
 from plesio.wire.blocking import connect
 
 SAME = f"{Path(__file__).parents[1] / 'scripts' / 'calls.py'}:same"
@@ -261,3 +263,11 @@ def test_a_coroutine_is_told_that_its_upload_blocks_the_event_loop(
         monkeypatch.setattr("plesio.pool.client.notices.BLOCKED_S", 0.2)
         assert asyncio.run(asyncio.wait_for(main(), WAIT_S)) == len(DATA)
     assert any("Client.submit" in text and "asyncio.to_thread" in text for text in said), said
+
+
+def test_a_refused_argument_is_not_uploaded_again(pool: PoolProcesses) -> None:
+    """The first upload may have filled a database's disk, so a second one could wait for room."""
+    with pool.client() as client, mock.patch.object(RemoteShares, "put", side_effect=NotStored("full")) as put:
+        with pytest.raises(NotStored):
+            client.submit(SAME, DATA)
+        assert put.call_count == 1

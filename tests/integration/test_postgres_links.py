@@ -159,16 +159,17 @@ def test_a_session_connects_over_a_link_with_long_round_trips(postgres: Postgres
 FULL_DISK = """
 CREATE FUNCTION is_full() RETURNS trigger AS $$ BEGIN RAISE disk_full; END $$ LANGUAGE plpgsql;
 CREATE TRIGGER is_full BEFORE INSERT ON plesio_notes
-FOR EACH ROW WHEN (NEW.key LIKE 'segment/%/2') EXECUTE FUNCTION is_full()
+FOR EACH ROW WHEN (NEW.key LIKE 'segment/%/{}' AND length(NEW.blob) > 0) EXECUTE FUNCTION is_full()
 """
 
 
-def test_a_value_that_fills_the_databases_disk_is_refused_and_deleted(postgres: Postgres, tmp_path: Path) -> None:
+@pytest.mark.parametrize("part", [2, 0], ids=["full after two parts", "room only for small writes"])
+def test_a_value_that_fills_the_databases_disk_is_refused_and_deleted(postgres: Postgres, tmp_path: Path, part: int) -> None:
     async def main() -> None:
-        await (store := open_store(postgres.url, "full")).open()
+        await (store := open_store(postgres.url, f"full{part}")).open()
         journal = mock.Mock(store=store, epoch=await store.elect("a", 10 * WAIT_S))
         shares = StoredShares(shares_in(tmp_path), journal)
-        await asyncio.to_thread(postgres.sql, FULL_DISK)
+        await asyncio.to_thread(postgres.sql, FULL_DISK.format(part))
         deleting = asyncio.create_task(shares.delete_dropped())
         try:
             with shares.create(4 * PART_BYTES) as (name, _):
@@ -180,6 +181,24 @@ def test_a_value_that_fills_the_databases_disk_is_refused_and_deleted(postgres: 
         finally:
             deleting.cancel()
             await asyncio.to_thread(postgres.sql, "DROP FUNCTION is_full CASCADE")
+            await store.close()
+
+    asyncio.run(asyncio.wait_for(main(), WAIT_S))
+
+
+def test_a_value_waits_while_the_databases_disk_has_no_room_at_all(postgres: Postgres, tmp_path: Path) -> None:
+    async def main() -> None:
+        await (store := open_store(postgres.url, "no_room")).open()
+        shares = StoredShares(shares_in(tmp_path), mock.Mock(store=store, epoch=await store.elect("a", 10 * WAIT_S)))
+        refuses_five_writes = FULL_DISK.format(0).replace("length(NEW.blob) > 0", "nextval('writes') <= 5")
+        await asyncio.to_thread(postgres.sql, f"CREATE SEQUENCE writes; {refuses_five_writes}")
+        try:
+            with shares.create(PART_BYTES) as (name, _):
+                pass
+            await shares.save(name, PART_BYTES)
+            assert await store.get_note(f"segment/{name}/0") == bytes(PART_BYTES)
+        finally:
+            await asyncio.to_thread(postgres.sql, "DROP FUNCTION is_full CASCADE; DROP SEQUENCE writes")
             await store.close()
 
     asyncio.run(asyncio.wait_for(main(), WAIT_S))

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from plesio.errors import CannotSend, PlesioError, UserError, WireError
+from plesio.errors import CannotSend, NotStored, PlesioError, UserError, WireError
 from plesio.pool import traces
 from plesio.pool.client.arguments import check_keywords, ids_of, refuse_key, results_of, seconds_of, with_references
 from plesio.pool.client.async_executor import AsyncExecutor
@@ -177,14 +177,14 @@ class Client(AsyncExecutor):
         future.submitted_by = self
         return future
 
-    def _encode(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], inputs: list[Future]
-    ) -> tuple[bytes, tuple[int, ...]]:
+    def _encode(self, args: tuple[Any, ...], kwargs: dict[str, Any], inputs: list[Future]) -> tuple[bytes, tuple[int, ...]]:
         """Return what `encode_call` returns. Append the futures in the arguments to `inputs`."""
         if Future in map(type, args):
             args = tuple(self._refer(inputs, arg) if type(arg) is Future else arg for arg in args)
         try:
             return encode_call(args, kwargs, self._connection.large.shares)
+        except NotStored:
+            raise
         except CannotSend:  # search the arguments only now, because most have no futures inside
             with contextlib.suppress(RecursionError):  # `encode_call` explains this
                 args, kwargs = with_references((args, kwargs), functools.partial(self._refer, inputs))

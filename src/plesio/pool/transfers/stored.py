@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import mmap
 import os
 import time
 from collections.abc import AsyncIterator, Collection, Iterator
 from typing import Any
 
-from plesio.errors import CannotSend, Fenced, SegmentGone, StoreError
+from plesio.errors import CannotSend, Fenced, NotStored, SegmentGone, StoreError
 from plesio.journal.journal import Journal
 from plesio.values.shared_memory import Shares, memory_file
 from plesio.wire.resumable import PART_BYTES
@@ -75,7 +76,7 @@ class StoredShares(Shares):
     async def save(self, name: str, size: int) -> None:
         """Copy a complete upload to the store. Raises Fenced if this coordinator was displaced.
 
-        Raises CannotSend if the value fills the database's disk. If that disk was full before, the call waits.
+        Raises NotStored if the value does not fit on the database's disk. While not even a small write fits, the call waits.
         """
         view = self._in_memory.get(name) or self.open(name)[:size]
         try:
@@ -84,16 +85,26 @@ class StoredShares(Shares):
                     old = self._dropped.get_nowait()  # if this fails, the next leader sweeps the part
                     await self._journal.store.put_note(self._journal.epoch, old, None, waits=not offset)
                 self._record(key := f"{PREFIX}{name}/{offset // PART_BYTES}")
-                part = bytes(view[offset : offset + PART_BYTES])
-                await self._journal.store.put_note(self._journal.epoch, key, part, waits=not offset)
+                await self._put_part(key, bytes(view[offset : offset + PART_BYTES]), is_first=not offset)
         except Fenced:
             raise
         except StoreError as error:
             self.drop([name])
             advice = "give the database more room, or write the value to shared storage, and pass its path"
-            raise CannotSend(f"a value of {size >> 20} MiB was not stored: {error}; {advice}") from error
+            raise NotStored(f"a value of {size >> 20} MiB was not stored: {error}; {advice}") from error
         finally:
             self._in_memory.pop(name, None)
+
+    async def _put_part(self, key: str, part: bytes, *, is_first: bool) -> None:
+        """Store a part. Never wait for room with a large write, because the journal's small writes would wait behind it."""
+        put = functools.partial(self._journal.store.put_note, self._journal.epoch, key)
+        try:
+            await put(part, waits=False)
+        except StoreError:
+            if not is_first:
+                raise
+            await put(b"")  # if this waits, the whole pool waits for room
+            await put(part, waits=False)
 
     async def parts(self, name: str, offset: int, size: int) -> AsyncIterator[memoryview]:
         """Yield a range of a segment from the store. Raises SegmentGone if the segment lacks a part of the range."""
