@@ -83,6 +83,14 @@ def test_the_later_repetitions_are_summed_up() -> None:
     assert "One machine alone never beat plesio" in README and not any(map(operator.lt, alone, own))
     in_time = [x for table in tables if (x := table["script:averaging30", 5]) and x["seconds"] <= 70]
     assert f"the averaging script finished within 70 s in {len(in_time)} of them" in README
+    own, peer, slowest = (
+        [table[key]["seconds"] for table in tables] for key in (("default", 20), ("ddp:powersgd8-fp16", 20), ("default", 5))
+    )
+    assert f"plesio's median was {median(own):.0f} s, and PowerSGD won {sum(map(operator.lt, peer, own))} of them" in README
+    assert f"At 5 Mbit/s, plesio's median was {median(slowest):.0f} s" in README
+    own, peer = ([file["cells"][i]["reached"]["seconds"] for file in load("readme_check/longer*.json")] for i in (0, 1))
+    assert f"all {len(own)} later runs, with medians of {median(peer):.0f} s and {median(own):.0f} s" in README
+    assert all(map(operator.lt, peer, own))
 
 
 def test_the_longer_run_has_the_medians_of_all_files_without_powersgds_handicap() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import json
 import os
 import platform
@@ -21,7 +22,7 @@ def provenance() -> dict[str, Any]:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     commit = "" if done.returncode else done.stdout.split()[0]
     machine = {"cpus": os.cpu_count(), "python": platform.python_version(), "system": platform.platform()}
-    return {"plesio": VERSION, "commit": commit, "machine": machine}
+    return {"plesio": VERSION, "commit": commit, "machine": machine | {"torch": importlib.metadata.version("torch")}}
 
 
 def write_results(path: Path, result: dict[str, Any]) -> None:
