@@ -76,10 +76,10 @@ test-slow: setup
 test-more: setup
 	$(BIN)/pytest -m acceptance --timeout 900 -n 3 --dist worksteal -rf --durations 12
 
-# on a machine with a CUDA device; GPU_PYTHON: a Python whose torch supports it
+# on a machine with a CUDA device; GPU_PYTHON: a Python whose torch supports it, with pytest, pytest-timeout, hypothesis and transformers
 GPU_PYTHON ?= python3
 test-gpu:
-	PYTHONPATH=src:. $(GPU_PYTHON) -m pytest -m gpu
+	PYTHONPATH=src:. $(GPU_PYTHON) -m pytest -m gpu $$(grep -rl --include='*.py' mark.gpu tests)
 	PYTHONPATH=src:. $(GPU_PYTHON) -m pytest tests/unit/codecs/test_gpu_kernels.py
 
 bench-gpu:
