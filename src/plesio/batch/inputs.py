@@ -233,12 +233,12 @@ class Input:
             self._file = raw
             if not path.endswith(COMPRESSED):
                 yield raw
-            else:
-                from fsspec.compression import compr
-                from fsspec.utils import infer_compression
+                return
+            from fsspec.compression import compr
+            from fsspec.utils import infer_compression
 
-                with compr[infer_compression(path)](raw, mode="rb") as file:
-                    yield file
+            with compr[infer_compression(path)](raw, mode="rb") as file:
+                yield file
 
     def fraction(self) -> float | None:
         """Return how much of the input has been read, from 0 to 1, or None if its size is unknown."""

@@ -46,3 +46,11 @@ def test_after_a_capture_dense_gradients_are_dropped_in_place(graph: Any) -> Non
     captured = model[1].weight.grad
     replica.drop_gradients()
     assert model[1].weight.grad is captured and not captured.any() and model[0].weight.grad is None
+
+
+def test_a_graph_of_torch_compile_keeps_no_gradient(graph: Any) -> None:
+    exec("graph.capture_begin(); graph.capture_end()", {"__name__": "torch._inductor.cudagraph_trees", "graph": graph})
+    parameter = torch.ones(1, requires_grad=True)
+    parameter.backward()
+    graphs.drop_gradient(parameter)
+    assert parameter.grad is None

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import sys
+import traceback
 from typing import Any
 
 import torch
@@ -17,7 +19,7 @@ CAPTURED = (
     "neither count nor synchronize these steps. Capture only the forward and backward pass, and call `optimizer.step()` "
     "after each replay"
 )
-_hooks: list[RemovableHandle] = []  # the hook of the newest capture; empty if this process has captured no graph
+_hooks: list[RemovableHandle] = []  # the hook of the newest capture; empty if the script has captured no graph
 
 
 def watch() -> None:
@@ -33,8 +35,9 @@ def _watch(kind: Any) -> None:
     @functools.wraps(begin)
     def capture_begin(*args: Any, **kwargs: Any) -> None:
         begin(*args, **kwargs)
-        _remove_hook()
-        _hooks[:] = [register_optimizer_step_pre_hook(_refuse)]
+        if not _is_by_compiler():
+            _remove_hook()
+            _hooks[:] = [register_optimizer_step_pre_hook(_refuse)]
 
     @functools.wraps(end)
     def capture_end(*args: Any, **kwargs: Any) -> None:
@@ -42,6 +45,12 @@ def _watch(kind: Any) -> None:
         end(*args, **kwargs)
 
     kind.capture_begin, kind.capture_end = capture_begin, capture_end
+
+
+def _is_by_compiler() -> bool:
+    """Return whether torch.compile captures the graph. Its graphs leave hooks out, and it frees their gradients itself."""
+    callers = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(name.startswith("torch._inductor.") for name in callers)
 
 
 def _remove_hook() -> None:
