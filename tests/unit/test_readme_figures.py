@@ -89,7 +89,7 @@ def test_the_later_repetitions_are_summed_up() -> None:
     assert f"plesio's median was {median(own):.0f} s, and PowerSGD won {sum(map(operator.lt, peer, own))} of them" in README
     assert f"At 5 Mbit/s, plesio's median was {median(slowest):.0f} s" in README
     own, peer = ([file["cells"][i]["reached"]["seconds"] for file in load("readme_check/longer*.json")] for i in (0, 1))
-    assert f"all {len(own)} later runs, with medians of {median(peer):.0f} s and {median(own):.0f} s" in README
+    assert f"all {len(own)} later runs, with medians of {median(peer):.0f} s against plesio's {median(own):.0f} s" in README
     assert all(map(operator.lt, peer, own))
 
 

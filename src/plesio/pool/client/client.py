@@ -183,7 +183,7 @@ class Client(AsyncExecutor):
             args = tuple(self._refer(inputs, arg) if type(arg) is Future else arg for arg in args)
         try:
             return encode_call(args, kwargs, self._connection.large.shares)
-        except NotStored:
+        except NotStored:  # a second upload would find no room either
             raise
         except CannotSend:  # search the arguments only now, because most have no futures inside
             with contextlib.suppress(RecursionError):  # `encode_call` explains this

@@ -76,7 +76,7 @@ class StoredShares(Shares):
     async def save(self, name: str, size: int) -> None:
         """Copy a complete upload to the store. Raises Fenced if this coordinator was displaced.
 
-        Raises NotStored if the value does not fit on the database's disk. While not even a small write fits, the call waits.
+        Raises NotStored if the value does not fit on the database's disk. If the disk is completely full, the call waits.
         """
         view = self._in_memory.get(name) or self.open(name)[:size]
         try:

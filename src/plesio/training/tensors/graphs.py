@@ -48,7 +48,7 @@ def _watch(kind: Any) -> None:
 
 
 def _is_by_compiler() -> bool:
-    """Return whether torch.compile captures the graph. Its graphs leave hooks out, and it frees their gradients itself."""
+    """Return whether torch.compile captures the graph. Hooks still run beside such a graph, and torch owns its memory."""
     callers = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(sys._getframe()))
     return any(name.startswith("torch._inductor.") for name in callers)
 
