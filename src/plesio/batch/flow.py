@@ -8,7 +8,6 @@ a single record repeatedly crashes its worker, the record is dead: it has no res
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from plesio.errors import TaskCancelled, TaskFailed
 from plesio.pool.client import Client
 from plesio.pool.client.notices import say
 from plesio.pool.core import failures
+from plesio.signal_safe import Wakeup
 
 # How many batches may be unfinished: IN_FLIGHT_PER_SLOT for each slot of the pool, but always at least MIN_IN_FLIGHT.
 MIN_IN_FLIGHT, IN_FLIGHT_PER_SLOT = 32, 16
@@ -104,7 +104,7 @@ class TasksInFlight:
 
     def _wait(self) -> None:
         """Wait for about half of the tasks to end, but at most WAIT_S. Handling many results at once is cheaper."""
-        ended = threading.Event()
+        ended = Wakeup()
         self.batches[len(self.batches) // 2].future.add_done_callback(lambda _: ended.set())
         self._waited_s += 0.0 if ended.wait(WAIT_S) else WAIT_S
         if self._waited_s >= self._patience_s:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from plesio.errors import PlesioError, WireError
+from plesio.signal_safe import guarded
 from plesio.wire.addresses import HostPort, LeaderFile, LeaderSearch, is_list, split
 from plesio.wire.dialing import dial
 from plesio.wire.frames import BEFORE_AUTH, HEADER, Limits, lengths
@@ -52,7 +53,7 @@ class BlockingChannel:
         self._poller = AdaptivePoller()
         self._buffer = bytearray()
         self._partial_s = 0.0  # when the newest bytes of an incomplete frame arrived
-        self._sending = threading.Lock()
+        self._sending = guarded(threading.Lock())
         self._uses_tls = hasattr(sock, "pending")
         self._readable = select.poll()
         self._readable.register(sock, select.POLLIN)

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import sys
+from functools import partial
+
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -155,3 +160,37 @@ def test_an_ack_is_sent_once_the_submissions_since_its_message_are_answered(acti
         assert sorted(sent) == [x.number for x in box.resend()]
     box.lose_submissions()
     assert {x.number: x.ok for x in box.resend()} == {number: number in sent for number in needs}
+
+
+def test_ctrl_c_at_any_point_loses_no_other_task_and_shifts_no_number() -> None:
+    def interrupt(_: object, event: str, __: object) -> None:
+        if event in ("call", "c_return") and next(events) == point:  # where Python handles signals
+            raise KeyboardInterrupt
+
+    def add(args: bytes, recipe: Recipe = PLAIN, key: str = "") -> None:
+        added[box.add(recipe, args, key=key)] = args
+
+    def confirm_first() -> None:
+        if box.resend():
+            held.update({(group := box.resend()[0]).first: group.args[0]})
+            box.confirm(group.first, 1)
+
+    for point in itertools.count(1):
+        box, events = ClientSubmissions("s"), itertools.count(1)
+        added: dict[int, bytes] = {}
+        held: dict[int, bytes] = {}  # by the pool
+        steps = [partial(add, b"a"), partial(add, b"b"), partial(add, b"c"), partial(add, b"d", OTHER)]
+        steps += [partial(add, b"e", key="k"), partial(add, b"f"), box.take_unsent, confirm_first, partial(add, b"g")]
+        for step in steps:
+            with contextlib.suppress(KeyboardInterrupt):
+                sys.setprofile(interrupt)
+                step()
+                sys.setprofile(None)
+        box.take_unsent()
+        assert box.unconfirmed == len(numbers(box.resend()))
+        held.update({group.first + i: args for group in box.resend() for i, args in enumerate(group.args)})
+        assert sorted(held) == list(range(1, box.next_number))
+        assert added.items() <= {task_id(0, n): args for n, args in held.items()}.items()
+        if next(events) <= point:
+            break
+    assert point > 20

@@ -28,11 +28,11 @@ from plesio.pool.client.notices import note_blocking, note_full_queue, note_lost
 from plesio.pool.client.requests import ANSWER_S, COMMANDS, OpenRequests
 from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
-from plesio.pool.client.wakeup import Wakeup
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context
+from plesio.signal_safe import Wakeup, guarded
 from plesio.values import Shares
 from plesio.wire.blocking import BlockingChannel
 
@@ -68,12 +68,11 @@ class PoolConnection:
         self._broken: BlockingChannel | None = None  # a broken channel; a thread without a timeout replaces it
         self.requests = OpenRequests(self, lambda: self.submitter.submissions.next_number)
         self._error: PlesioError | None = None  # why this client cannot be used any more
-        self._opening = threading.Lock()
+        self._opening = guarded(threading.Lock())
         self.block_has_failed = False  # whether an exception has ended the client's `async with` block
-        self._sending = threading.Lock()  # held by the thread that sends submissions, so that they stay in order
+        self._sending = guarded(threading.Lock())  # held by the thread that sends submissions, so that they stay in order
         self._reading = threading.RLock()  # held by the thread that reads the socket
-        self._received = threading.Condition()  # wakes the waiting threads after each read of the socket
-        self._waiting = 0  # how many threads wait for `_received`
+        self._waiting: set[Wakeup] = set()  # one for each thread that waits while another one reads the socket
         self._read_s = 0.0  # when a thread other than the background thread last read the socket
         self._flushed_s = 0.0
         self._term = self._seen = 0  # see ClientUp
@@ -207,11 +206,13 @@ class PoolConnection:
                 self._broken = self._channel if isinstance(error, KeyboardInterrupt) else self._broken  # see `flush`
                 self._reading.release()
             raise
-        with self._received:
-            self._waiting += 1
+        received = Wakeup()
+        try:
+            self._waiting.add(received)
             if not condition():
-                self._received.wait(min(timeout_s, 0.02))
-            self._waiting -= 1
+                received.wait(min(timeout_s, 0.02))
+        finally:
+            self._waiting.discard(received)
 
     def _run(self) -> None:
         """The background thread: renew locks, send buffered messages, and read the socket if no other thread does."""
@@ -265,9 +266,8 @@ class PoolConnection:
             self._broken = None
         for message in messages:
             self._handle(message)
-        if self._waiting:
-            with self._received:
-                self._received.notify_all()
+        for received in self._waiting.copy():
+            received.set()
 
     def _on_fetched(self, results: Any) -> None:
         self.submitter.receive(results)

@@ -24,6 +24,7 @@ from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.options import check_timeout, name_of
 from plesio.pool.core.stimuli import TakeMessages
 from plesio.pool.worker import context
+from plesio.signal_safe import guarded
 
 ALIVE_S = 5.0  # while acks are deferred, the client tells the pool this often that it does not hang
 MAX_SOURCES = 10_000  # how many names of queues a client remembers
@@ -48,7 +49,7 @@ class MessageConsumer:
         self._sources: set[str] = set()  # the queues and topics that this client reads
         self._late = LateAnswers()
         self._full_s = 0.0  # when `due` last found deferred acks while a queue was full
-        self._lock = threading.RLock()  # guards `messages`, `_late`, `_unsent` and `_wake`
+        self._lock = guarded(threading.RLock())  # guards `messages`, `_late`, `_unsent` and `_wake`
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
 
     @property

@@ -20,6 +20,7 @@ from plesio.pool import exceptions
 from plesio.pool.client.refusals import UnreadRefusals
 from plesio.pool.client.unread_failures import UnreadFailures
 from plesio.pool.core.options import LARGE_VALUE, check_timeout, client_of, name_of
+from plesio.signal_safe import guarded
 from plesio.values import Ref, SegmentStore, decode
 
 _MISSING = object()
@@ -223,7 +224,7 @@ class Future(concurrent.futures.Future[Any]):
 
     def _finish(self) -> None:
         self.inputs = ()
-        with self._condition:
+        with guarded(self._condition):
             self._state = "FINISHED"
             for waiter in self._waiters:
                 (waiter.add_result if self._error is None or self.cancelled() else waiter.add_exception)(self)

@@ -11,8 +11,9 @@ from plesio.pool.client.dial import Address
 from plesio.pool.client.notices import note_unacked
 from plesio.pool.segments import shares_in
 from plesio.pool.worker import context
+from plesio.signal_safe import guarded
 
-_lock = threading.Lock()  # guards the next two variables
+_lock = guarded(threading.Lock())  # guards the next two variables
 _shared: PoolConnection | None = None
 _clients = 0  # how many open clients use `_shared`
 
@@ -68,7 +69,7 @@ def connect_task() -> Client:
 def _forget_connection() -> None:
     """Make a forked process open its own connection."""
     global _lock, _shared, _clients
-    _lock, _shared, _clients = threading.Lock(), None, 0
+    _lock, _shared, _clients = guarded(threading.Lock()), None, 0
 
 
 os.register_at_fork(after_in_child=_forget_connection)

@@ -32,6 +32,7 @@ from plesio.pool.core.options import check_timeout, name_of
 from plesio.pool.core.stimuli import Acquire
 from plesio.pool.protocol import Query, QueryReply
 from plesio.pool.worker import context
+from plesio.signal_safe import guarded
 
 NOTICE_S = 10.0  # after a request has waited this long, the client asks the pool why, and prints the answer
 SILENT_S = 5.0  # the client tells the user if the pool does not even answer this query in this time
@@ -124,7 +125,7 @@ class LockRequests:
         """Begin without requests. A forked process calls this again, so that its inherited locks and counters work."""
         self._requests = ClientLocks(session)
         self._late = LateAnswers()
-        self._lock = threading.Lock()  # guards `_requests`, `_late` and `_wake`; its holder must not acquire another lock
+        self._lock = guarded(threading.Lock())  # for `_requests`, `_late` and `_wake`; acquire no other lock inside it
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
         self._unreported: dict[int, tuple[float, LockRequest]] = {}  # by request number: (when its notice is due, request)
         self._asked_s = math.inf  # when the client sent its oldest unanswered query; inf: none, or the user was told

@@ -14,6 +14,7 @@ from plesio.pool.client.notices import say
 from plesio.pool.core.client_submissions import Group, is_message
 from plesio.pool.core.stimuli import Publish
 from plesio.pool.worker import submitted
+from plesio.signal_safe import guarded
 
 NOTICE_S = 3.0  # the client prints a refusal that the program has not read after this time
 MAX_KEPT = 50_000
@@ -36,7 +37,7 @@ class UnreadRefusals:
     """The refusals of one connection whose futures the program has not read. Any thread may call the methods."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()
+        self._lock = guarded(threading.RLock())
         self._by_id: OrderedDict[int, UnreadRefusal] = OrderedDict()
         self.due_s = math.inf  # when `print_due` may have something to print
 

@@ -26,6 +26,7 @@ from plesio.pool.core.options import Recipe, check_timeout, name_of
 from plesio.pool.core.postponed import TOO_EARLY
 from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context, submitted
+from plesio.signal_safe import guarded
 
 MAX_UNCONFIRMED = 50_000  # how many submitted tasks may wait for the pool's answer; if there are more, `submit` waits
 MAX_RECIPES = 10_000  # how many recipes `intern` remembers
@@ -45,7 +46,7 @@ class TaskSubmitter:
         self.refusals, self.failures = UnreadRefusals(), UnreadFailures()
         self._link, self._session, self._resubmit = link, session, resubmit
         self.first_term = 0  # see WelcomeClient; 0: not known
-        self._lock = threading.RLock()  # guards `submissions`, `_futures`, `_on_durable` and `_by_task`
+        self._lock = guarded(threading.RLock())  # guards `submissions`, `_futures`, `_on_durable` and `_by_task`
         self._futures: dict[int, Future] = {}  # futures of tasks that have not ended, by task id
         self._on_durable: dict[int, Callable[[], object]] = {}  # task id -> the `on_durable` of Client.submit
         self._unflushed: set[int] = set()  # the threads that have submitted something since their last `confirm`
@@ -62,7 +63,7 @@ class TaskSubmitter:
     def leave_to_parent(self) -> None:
         """In a forked process, end the unfinished futures with an error. The tasks and the parent's futures go on."""
         mend = "wait for its results before the fork, or submit it in this process"
-        self.inherited, self._lock = forks.inherited("this unfinished task or map", mend), threading.RLock()
+        self.inherited, self._lock = forks.inherited("this unfinished task or map", mend), guarded(threading.RLock())
         futures, self._futures = self._futures, {}
         for future in futures.values():
             future.leave_to_parent(self.inherited)
@@ -243,8 +244,7 @@ class TaskSubmitter:
     def add_callback(self, future: Future, callback: Callable[[Future], object]) -> None:
         """Call `callback(future)` when the future's task ends, or immediately if it has ended."""
         with self._lock:
-            pending = not future.done()
-            if pending:
+            if pending := not future.done():
                 future.callbacks = (*future.callbacks, callback)
         if pending:
             self._link.wake()

@@ -3,6 +3,8 @@
 The client submits its tasks in groups. The caller must send the groups in the order in which the methods return them.
 The client keeps a group until the pool accepts it, or declines it for good. Until then, the client repeats the group
 after each reconnection. If a queue is full, the pool postpones the group: the client sends it again later.
+
+Ctrl-C can interrupt a method at any call. So `add`, `take_unsent` and `confirm` call nothing between related changes.
 """
 
 from __future__ import annotations
@@ -52,35 +54,36 @@ class ClientSubmissions:
         Consecutive tasks form a group if they share one recipe object. A task with `delay_s`, `key` or `needs` is alone
         in its group. `Submit` explains these three parameters.
         """
-        n = self.next_number
-        self.next_number = n + 1
-        group = self._open
+        n, group = self.next_number, self._open
         if needs or key or delay_s:
             self._close()
-            self._unsent.append(Submit(self.session, n, recipe, (args,), delay_s, key, needs))
-        elif group is not None and group[0] is recipe and len(group[2]) < GROUP:
-            group[2].append(args)
+            self._unsent += [Submit(self.session, n, recipe, (args,), delay_s, key, needs)]
+        elif group is not None and group[0] is recipe and len(earlier := group[2]) < GROUP:
+            earlier += (args,)
         else:
             self._close()
             self._open = (recipe, n, [args])
+        self.next_number = n + 1
         return task_id(self.number, n)
 
     def _close(self) -> None:
         if self._open is not None:
             recipe, first, args = self._open
             if recipe.fn == TOPIC:
-                self._unsent.append(Publish(self.session, first, recipe.queue, tuple(args), recipe.priority))
+                self._unsent += [Publish(self.session, first, recipe.queue, tuple(args), recipe.priority)]
             else:
-                self._unsent.append(Submit(self.session, first, recipe, tuple(args)))
+                self._unsent += [Submit(self.session, first, recipe, tuple(args))]
             self._open = None
 
     def take_unsent(self) -> list[Group]:
         """Return the groups that were never sent. The caller must send them now."""
         self._close()
-        groups, self._unsent = self._unsent, []
+        groups, sent, count = self._unsent, {}, self.unconfirmed
         for group in groups:
-            self._sent[group.first] = group
-            self.unconfirmed += len(group.args)
+            sent[group.first] = group
+            count += len(group.args)
+        self._sent |= sent
+        self._unsent, self.unconfirmed = [], count
         return groups
 
     def answered(self, first: int, count: int) -> Group | None:
@@ -94,9 +97,11 @@ class ClientSubmissions:
         """Remove and return the first `count` tasks of the sent group that begins at `first`. None: no such group."""
         if (group := self.answered(first, count)) is None:
             return None
-        if rest := self._sent.pop(first).args[count:]:
+        unconfirmed = self.unconfirmed - len(group.args)
+        if rest := self._sent[first].args[count:]:
             self._sent[first + count] = msgspec.structs.replace(group, first=first + count, args=rest)
-        self.unconfirmed -= len(group.args)
+        del self._sent[first]
+        self.unconfirmed = unconfirmed
         return group
 
     def postpone(self, first: int, until_s: float, is_full: bool = True) -> None:

@@ -17,6 +17,7 @@ from plesio.pool.core.effects import SendResults
 from plesio.pool.protocol import ReleaseSegments
 from plesio.pool.segments import segments_of
 from plesio.pool.transfers.remote import PoolPort, RemoteShares
+from plesio.signal_safe import guarded
 from plesio.values.layout import SegmentPart, SegmentStore, head_of
 from plesio.wire.tls import Tls
 
@@ -38,7 +39,7 @@ class ClientValues:
         self.received: set[int] = set()  # ids of tasks whose large results have arrived, and which the pool still keeps
         self.released: deque[str] = deque()  # names for the next ReleaseSegments
         self._on_fetched = on_fetched
-        self._lock = threading.Lock()  # guards `_wanted`
+        self._lock = guarded(threading.Lock())  # guards `_wanted`
         self._wanted: dict[int, SendResults] = {}  # by task id; one thread runs while this is not empty
         self._used = False  # whether this client has sent or received a segment
         self._closed = False

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import IO
 
+from plesio.signal_safe import guarded
 from plesio.values.layout import SegmentPart, SegmentStore
 from plesio.values.shared_memory import read_parts, write_at
 
@@ -28,7 +29,7 @@ class RepeatedValues:
 
     def __init__(self, remote: SegmentStore) -> None:
         self._remote = remote
-        self._lock = threading.Lock()  # guards the next two
+        self._lock = guarded(threading.Lock())  # guards the next two
         self._downloaded: deque[str] = deque(maxlen=REMEMBERED)
         self._files: dict[ValueKey, IO[bytes]] = {}  # the least recently used one is first
 

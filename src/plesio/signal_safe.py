@@ -1,0 +1,52 @@
+"""Locks and events that stay usable if a signal handler raises an exception, as the one for Ctrl-C does."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+from contextlib import AbstractContextManager
+from typing import Any
+
+
+class _Guard:
+    # Python handles signals at the start of a Python function, and after a call of a C function, but not after `for`.
+    __slots__ = ("__exit__", "_acquisitions")
+
+    def __init__(self, lock: Any) -> None:
+        self._acquisitions, self.__exit__ = iter(lock.acquire, None), lock.__exit__
+
+    def __enter__(self) -> None:
+        for _ in self._acquisitions:
+            return
+
+
+def guarded(lock: Any) -> AbstractContextManager[object]:
+    """Return a Lock or RLock for use in `with`. In Python 3.14, a signal can leave a bare lock held before the block."""
+    return lock if sys.version_info >= (3, 15) else _Guard(lock)
+
+
+class Wakeup:
+    """An event for one waiting thread. Ctrl-C in a `threading.Event` can leave a lock held, and the next call hangs."""
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._asleep = threading.Lock()  # `wait` acquires it, and `set` releases it
+        self._asleep.acquire()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        with contextlib.suppress(RuntimeError):  # it was released already
+            self._asleep.release()
+
+    def clear(self) -> None:
+        self._is_set = False
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait at most `timeout_s` seconds for `set`, and return `is_set()`. After `clear`, it can return too early."""
+        if not self._is_set:
+            self._asleep.acquire(timeout=timeout_s)
+        return self._is_set
