@@ -29,6 +29,7 @@ from plesio.pool.address import running_pool
 from plesio.pool.client import Client
 from plesio.pool.client.embedded import attach
 from plesio.pool.worker.node import DRAIN_S, SECOND_SIGNAL_S
+from plesio.processes.launcher import STOP_SIGNAL
 
 PLESIO = [sys.executable, "-m", "plesio"]
 WAIT_S = 150.0
@@ -482,6 +483,16 @@ def test_a_waiting_client_gets_its_result_after_the_coordinator_was_killed(
     out, _ = waiting.process.communicate(timeout=WAIT_S)
     assert (waiting.process.returncode, out) == (0, "x\n"), waiting.said()
     assert gate.read_text() == "x"
+
+
+def test_a_coordinator_that_ends_by_itself_leaves_the_pools_socket_to_the_next_one(
+    here: Path, client: Client, up: Command
+) -> None:
+    ended = coordinator(here / "runs" / "pool", up)
+    os.kill(ended, STOP_SIGNAL)
+    up.says("the coordinator ended (exit code 0) and restarts")
+    assert (here / "runs" / "pool" / "socket").exists()
+    assert client.submit(abs, -1).result(WAIT_S) == 1
 
 
 def test_a_waiting_client_restarts_a_killed_embedded_pool(tmp_path: Path) -> None:

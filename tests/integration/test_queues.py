@@ -137,6 +137,8 @@ def test_a_message_that_fails_again_waits_longer_each_time(client: Client, monke
 
 
 def test_wrong_options_are_refused_by_name(client: Client) -> None:
+    with pytest.raises(UserError, match="at least 1, not 0"):
+        client.queue("wrong").get_many(0, timeout=0)
     for option, value in (("timeout_s", "5"), ("requires", "gpu"), ("requires", {"gpu": "one"}), ("priority", 10**30)):
         with pytest.raises(UserError, match=f"{option} is"):
             client.submit(abs, -1, **{option: value})

@@ -364,7 +364,7 @@ def _closing_lines(summary: dict[str, Any], run_dir: Path, options: RunOptions) 
             _loss("held-out loss", summary, "val_loss", "give run.prepare(..., evaluate=fn) a function that returns it"),
         ]
     elif summary["finished"]:
-        lines.append("nothing was trained; did the script's loop get any data?")
+        lines.append("nothing was trained; if no warning above says why, check that the script's loop gets data")
     lines += filter(None, [prediction_text(summary)])
     if summary["faults"]:
         slowest = f"; slowest recovery {max(summary['recovery_s']):.1f} s" if summary["recovery_s"] else ""

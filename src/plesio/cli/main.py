@@ -269,7 +269,7 @@ def strategies(as_json: AsJson = False) -> None:
 @app.command()
 def resume(
     folder: Annotated[str, typer.Argument(help="Folder or URL of the run, e.g. runs/20261121-093000.")],
-    runs: Annotated[Path, typer.Option(help="With a URL: the folder that holds the working copy.")] = Path("runs"),
+    runs: Annotated[Path, typer.Option(help="With a URL: the parent folder of the local working copy.")] = Path("runs"),
     script: Annotated[str | None, typer.Option(help="The run's script, if it has another path now.")] = None,
     ranks: Annotated[
         int | None,
@@ -300,8 +300,8 @@ def resume(
     spec = launch.read_spec(run_dir, url)
     if place := next((x for x in (run_dir, Path(folder.removeprefix("file://"))) if (x / POOLED_FILE).exists()), None):
         raise UserError(
-            f"{place} is a pool's run. It is not resumed here, because any member of the pool could have chosen its script; "
-            f"use `{resume_command(place)}`. "
+            f"{place} is a pool's run; resume it with `{resume_command(place)}`. "
+            "This command would run its script on this machine, and any member of the pool could have chosen that script. "
             f"To continue a copy on this machine, check `script` and `argv` in its run.json, and delete its {POOLED_FILE}"
         )
     if ranks and spec.ranks == 1:

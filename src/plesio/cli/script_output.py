@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from plesio.training.protocol import FIRST_DIED, TAKES_OVER
+from plesio.training.protocol import FIRST_DIED, HANDS_OVER, TAKES_OVER
 
 TRACEBACK = b"Traceback (most recent call last):"
 MAX_BYTES = 1 << 20  # if a script writes more than this between two updates, only the end is printed
@@ -64,14 +64,20 @@ class FirstLearnerOutput:
         self._reads += 1
         self._claims = {x: claim for x, claim in self._claims.items() if self._reads - claim[0] <= CLAIM_READS}
         lines = self._shown.new_lines()
-        found = [line for line in lines if not line.endswith(TAKES_OVER)]
-        if len(found) < len(lines):
-            self._claims[self._shown] = self._reads, []
+        found = [line for line in lines if not line.endswith((TAKES_OVER, HANDS_OVER))]
+        for line in lines:
+            if line.endswith(TAKES_OVER):
+                self._claims[self._shown] = self._reads, []
+            elif line.endswith(HANDS_OVER):
+                self._claims.pop(self._shown, None)
         for output in [x for x in self._outputs if x is not self._shown]:
             name, moves, died = output.log.stem, False, False
             for line in output.new_lines():
                 if line.endswith(TAKES_OVER):
                     self._claims[output], moves, died = (self._reads, []), True, died or FIRST_DIED in line
+                elif line.endswith(HANDS_OVER):
+                    moves = died = False
+                    self._claims.pop(output, None)
                 elif output in self._claims:
                     self._claims[output][1].append(line)
             if died or (moves and self._any_died) or (output in self._claims and name == self.first):

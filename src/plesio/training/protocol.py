@@ -303,6 +303,7 @@ def is_upload(id: str) -> bool:
 TRUSTED_ROLES, SECRET_VARIABLE = ("synchronizer", "launcher"), "PLESIO_RUN_SECRET"
 # A learner prints these words when it becomes the first learner. The command finds them in the learner's log.
 TAKES_OVER = "is the first learner (`run.first`) from here on"
+HANDS_OVER = "is no longer the first learner (`run.first`)"
 FIRST_DIED = "the first learner has died"
 # A learner's warning begins with these words if its script has ended before it reached the run's current epoch.
 ENDED_IN_REPLAY = "the script ended while it replayed epochs that the run had finished"

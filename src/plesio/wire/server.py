@@ -188,9 +188,12 @@ class Server:
         self.on_close(channel, error)
 
     async def listen_also(self, listener: socket.socket) -> None:
-        """Serve on a Unix socket too. It needs no TLS, because only this user can connect to it."""
+        """Serve on a Unix socket too. It needs no TLS, because only this user can connect to it.
+
+        The socket's file stays after `close`, because the next server may inherit the same listener.
+        """
         loop = asyncio.get_running_loop()
-        self.local = await loop.create_unix_server(self.accept, sock=self.guarded(listener))
+        self.local = await loop.create_unix_server(self.accept, sock=self.guarded(listener), cleanup_socket=False)
 
     def guarded(self, listener: socket.socket) -> socket.socket:
         """Return a socket that accepts the listener's connections, and reports a lack of file descriptors."""

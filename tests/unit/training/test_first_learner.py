@@ -117,6 +117,23 @@ def test_the_terminal_shows_the_learner_that_is_first_after_a_resume(tmp_path: P
     assert output.new_lines()[1:] == ["result"]
 
 
+@pytest.mark.parametrize("loser", [0, 1])
+def test_the_terminal_forgets_a_learner_that_was_first_only_while_the_run_gathered(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], loser: int
+) -> None:
+    logs = [tmp_path / f"learner-{i}.log" for i in range(2)]
+    output = FirstLearnerOutput(logs)
+    for index, roles in ((loser, (True, False)), (1 - loser, (True,))):
+        role = FirstRole(name := f"learner-{index}")
+        for first in roles:
+            role.on_arrival(SetFirst(name, 2, first), came_late=True, restarted=True)
+        logs[index].write_text(f"{capsys.readouterr().err}result of {name}\n")
+    output.first = name
+    assert output.new_lines()[-1] == f"result of {name}"
+    output.first = f"learner-{loser}"  # the first learner's script has ended
+    assert output.new_lines() == []
+
+
 def test_a_learner_that_restarts_after_the_first_script_has_ended_claims_no_role(capsys: pytest.CaptureFixture[str]) -> None:
     FirstRole("learner-0").on_arrival(SetFirst("learner-0", 2, True, epochs=2), came_late=False, restarted=True)
     assert capsys.readouterr().err == ""

@@ -107,6 +107,8 @@ class MessageConsumer:
         return self._end(request.number)
 
     def _request(self, queue: str, count: int, hold_s: float) -> TakeMessages:
+        if count < 1:
+            raise UserError(f"the number of messages must be at least 1, not {count}")
         if len(self._sources) > MAX_SOURCES:
             self._sources.clear()
         self._sources.update((queue, queue.rpartition("/")[0]))

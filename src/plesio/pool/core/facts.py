@@ -92,7 +92,7 @@ class TasksDone(Fact, frozen=True):
 
 
 class TasksReturned(Fact, frozen=True):
-    """These tasks were requeued without using up a retry. `suspect`: the task that may have killed the slot; 0: none.
+    """These tasks were given back without using up a retry. `suspect`: the task that may have killed the slot; 0: none.
 
     For example, the slot has returned them (`ReturnTasks`), the coordinator has revoked them, or the slot has ended.
     """

@@ -120,7 +120,7 @@ def _divide(
         raise UserError(f"replicas={replicas} is one number; give a list with a number for each stage, such as [1, 2]")
     counts = list(replicas or [1] * ranks.size)
     if sum(counts) != ranks.size or min(counts) < 1:
-        raise UserError(f"replicas={counts} needs a number for each stage, and these must add up to --ranks {ranks.size}")
+        raise UserError(f"replicas={counts} needs at least 1 for each stage, and must add up to --ranks {ranks.size}")
     holders = [list(range(end - n, end)) for n, end in zip(counts, itertools.accumulate(counts), strict=True)]
     edges = [0, *(_choose(ranks, count, measure, holders) if cuts is None else cuts), count]
     if len(edges) != len(holders) + 1 or any(a >= b for a, b in itertools.pairwise(edges)):

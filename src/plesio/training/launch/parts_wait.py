@@ -35,7 +35,7 @@ def step_warnings(status: Status) -> list[str]:
 
 
 class PartsWait:
-    """The wait that begins when this machine's scripts have ended. Owned by the supervisor.
+    """After this machine's scripts have ended, waits for other machines' parts of a stream. Owned by the supervisor.
 
     `own`: the names of this machine's learners. `warnings`: for the run's summary.
     """

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from plesio.processes import logs
 from plesio.training.core.effects import SetFirst
-from plesio.training.protocol import FIRST_DIED, TAKES_OVER
+from plesio.training.protocol import FIRST_DIED, HANDS_OVER, TAKES_OVER
 
 TOO_LATE = (
     f"{FIRST_DIED}, but this learner's script had already found `run.first` false for the last time. So files "
@@ -103,6 +103,8 @@ class FirstRole:
         if first and (message.died or restarted) and not self._announced:
             reason = f"{FIRST_DIED}, so " if message.died else ""
             print(f"plesio: {reason}{self._name} {TAKES_OVER}", file=sys.stderr, flush=True)
+        elif self._announced and not first:
+            print(f"plesio: {self._name} {HANDS_OVER}", file=sys.stderr, flush=True)
         self._announced = first and (message.died or restarted or self._announced)
         if first and message.died:
             self._former_terminated = message.terminated

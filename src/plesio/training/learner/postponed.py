@@ -22,9 +22,9 @@ class PostponedSteps:
         self._warned = False
 
     def add(self, mean: list[Tensor | None], step: bytes, own_steps: int) -> None:
-        """Keep a copy of a step. `own_steps`: how many steps the script has taken so far.
+        """Keep a step whose optimizer the script has not made yet. `own_steps`: how many steps the script has taken.
 
-        If the script trains on, it does so with outdated weights. So warn, and raise UserError at the limits.
+        Until then, its weights do not change. Warn after USUAL_STEPS; then raise UserError beyond MOST_STEPS or MOST_BYTES.
         """
         if not self.steps:
             self._first = own_steps

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Protocol
 from zlib import crc32
 
 import numpy as np
@@ -40,10 +40,29 @@ NOT_PREPARED = (
     f"and a restarted learner begins again: the learners {TOO_LONG}. Give the loader to run.prepare(...). If a library's "
     "`fit` hides the loader, write the loop yourself. Ignore this warning for held-out data, or if each learner has its own"
 )
+OUTSIDE = (
+    "the script trains outside of a loop over a prepared DataLoader, for example with batches or features that it has kept "
+    f"in a list. plesio cannot divide these, so the learners {TOO_LONG}. Put the data into a DataLoader, give that to "
+    "run.prepare(...), and train in a loop over it. Ignore this warning if each learner has its own data"
+)
 REBUILT = (
     "the script trains with a new DataLoader for the data of a prepared one, as Opacus's BatchMemoryManager does. plesio "
     f"cannot divide its batches, so the learners {TOO_LONG}. Loop over a loader that run.prepare(...) has returned"
 )
+
+
+class ScriptLoop(Protocol):
+    """What `FirstInputs` needs to know about the script's loop; see PreparedScript."""
+
+    loads: bool
+    handles_end: bool
+    between_passes: bool
+    loaders: int
+    passes: int
+    own_batches: int
+
+    @property
+    def counts_steps(self) -> bool: ...
 
 
 class FirstInputs:
@@ -57,6 +76,7 @@ class FirstInputs:
         self._active, self._late = not engine.replica.layout.places, engine.participant.came_late
         self._checksum = 0  # of the step under way
         self._checksums: list[int] = []
+        self._first_batches = 0  # how many prepared batches the script had got at its first step
 
     def add(self, inputs: Any) -> None:
         """Note the arguments of a forward pass."""
@@ -66,13 +86,23 @@ class FirstInputs:
                     flat = value.reshape(-1)
                     self._checksum = crc32(repr(flat[:: len(flat) // 256 + 1].tolist()).encode(), self._checksum)
 
-    def end_step(self, follows_run: bool) -> None:
-        """`follows_run`: whether a prepared loader, `run.step` or `run.finished` can end the script's loop."""
+    def end_step(self, script: ScriptLoop) -> None:
+        """Keep the checksum of this step's inputs. After INPUT_STEPS steps, warn if the learners do not divide the data."""
         if self._active:
             self._checksums.append(self._checksum)
             self._checksum, self._active = 0, len(self._checksums) < INPUT_STEPS
-            if not (self._active or follows_run or self._index) and (self._learners > 1 or self._late):
-                _warn_of_unprepared()
+            if len(self._checksums) == 1:
+                self._first_batches = script.own_batches
+            if not (self._active or self._index) and (self._learners > 1 or self._late):
+                self._check_division(script)
+
+    def _check_division(self, script: ScriptLoop) -> None:
+        follows_run = script.counts_steps or script.handles_end
+        is_outside = not (script.passes or self._late) and script.own_batches == self._first_batches
+        if not (script.loads or script.loaders or follows_run):
+            _warn_of_unprepared()
+        elif is_outside and (script.between_passes or not follows_run):  # else the loaders may have only held-out data
+            logs.warn(OUTSIDE)
 
     def compare(self) -> None:
         """Warn if another learner had the same inputs. Call this after each step, because it handles messages."""

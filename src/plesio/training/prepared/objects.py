@@ -84,7 +84,8 @@ def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
     if not first and (models or optimizers) and not alone:
         raise UserError(
             "run.prepare(...) got models or optimizers in a second call, but a run is one training; give all of them to the "
-            "first call. For cross-validation or a search of hyperparameters, start one run for each training"
+            "first call. An optimizer that you make later for these models needs no `prepare`. For cross-validation or "
+            "a search of hyperparameters, start one run for each training"
         )
     return Sorted(models, optimizers, list(filter(is_loader, objects)))
 

@@ -56,9 +56,10 @@ class Rhythm:
         return sorted(self._samples)[further // 2] if further >= 0 else 1
 
     def dense_position(self, steps: int, own_steps: int, calls: int, most_factor: float) -> int:
-        """Do what `position` does, for more calls than steps. Unusual calls count at most `most_factor` times.
+        """Like `position`, for a script that calls its scheduler more often than it takes steps.
 
-        Unusual calls come from steps that GradScaler skips, mostly when a process starts. A late or slow learner must
+        Calls beyond `usual_calls` count at most `most_factor` times, unless they are frequent.
+        They come from steps that GradScaler skips, mostly when a process starts. A late or slow learner must
         not assume that all steps of the run had such calls.
         """
         usual = self.usual_calls

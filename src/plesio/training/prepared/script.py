@@ -346,7 +346,7 @@ class PreparedScript:
         counts |= self._hooked.searching == type(optimizer).__name__  # one such step can be a whole phase of the training
         if counts:
             self.own_steps += 1
-            self.first_inputs.end_step(self.loads or self.loaders > 0 or self.counts_steps or self.handles_end)
+            self.first_inputs.end_step(self)
             self.samples, self._weight, guessed = 0, weight, self.guess.take()
             self._loss = guessed if self._loss is None else self._loss
         if self._hooked.skipping:

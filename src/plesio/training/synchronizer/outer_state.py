@@ -354,9 +354,10 @@ def _mean_rows(updates: Sequence[Update], factors: Sequence[float], layout: Layo
     sums: dict[int, Tensor] = {}
     for update, factor in zip(updates, factors, strict=True):
         for index, (indices, values) in update.rows.items():
-            term = Rows(indices, values * factor).to_sparse(layout.shapes[index])
+            wide = values.float() if values.dtype == torch.float16 else values  # torch cannot add sparse float16
+            term = Rows(indices, wide * factor).to_sparse(layout.shapes[index])
             sums[index] = sums[index] + term if index in sums else term
-    return {index: Rows.of(total) for index, total in sums.items()}
+    return {index: Rows.of(total.to(layout.dtype)) for index, total in sums.items()}
 
 
 def largest_in(update: Update) -> float:

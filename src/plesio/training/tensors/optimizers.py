@@ -217,7 +217,7 @@ def _check_bitsandbytes(optimizer: Any) -> None:
             dtype, value = torch.uint8 if is_quantized and key.startswith("state") else torch.float32, state.get(key)
             if key in state and not (isinstance(value, Tensor) and value.dtype == dtype and value.numel() >= least):
                 optimizer.state.clear()
-                raise CodecError(f"the received or loaded optimizer state {key!r} must have {least} values of {dtype}")
+                raise CodecError(f"the received or loaded optimizer state {key!r} needs at least {least} values of {dtype}")
 
 
 def to_tensor(value: Any) -> Tensor:
