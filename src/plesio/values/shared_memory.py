@@ -91,6 +91,9 @@ class Shares:
             self._discard(name)
             if not isinstance(error, OSError):
                 raise
+            if error.errno == errno.EMFILE:
+                advice = "close some files or clients, or raise the limit with `ulimit -n`"
+                raise NotStored(f"a large value cannot be stored in {self.folder}: {error.strerror}; {advice}") from error
             if error.errno in _NO_ROOM:
                 raise NotStored(
                     f"there is no room for a value of {size >> 20} MiB in {self.folder}: {error.strerror}; free some "

@@ -159,6 +159,17 @@ def test_a_mapping_exists_as_long_as_its_views(shares: Shares) -> None:
     assert part.tolist() == [5.0] * 10
 
 
+def test_too_many_open_files_are_not_reported_as_a_full_folder(shares: Shares) -> None:
+    encode(value := full(2), shares)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with pytest.raises(CannotSend, match="Too many open files; .*ulimit -n"):
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+            encode(value, shares)
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
 def test_a_value_is_refused_when_the_folder_is_full(shares: Shares) -> None:
     sent = [encode(full(10, number), shares) for number in range(6)]
     with pytest.raises(CannotSend, match=r"no room for a value of 10 MiB .* only 4 MiB"):
