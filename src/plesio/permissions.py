@@ -54,6 +54,15 @@ def make_folder(folder: Path, mode: int = 0o777) -> None:
     check(folder)
 
 
+def exists(path: Path) -> bool:
+    """Like `Path.exists`, but raise OSError if the answer is unknown. A disk's error must not pass for a missing file."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
 def read(path: Path) -> bytes:
     """Return the content of a file. Raises UserError as `check` does, and OSError."""
     check_way(path, must_exist=True)

@@ -132,11 +132,11 @@ class Output:
         """
         permissions.check(self.folder)
         with _explained(self.folder):
-            if (self.folder / RETRIED).exists():
+            if permissions.exists(self.folder / RETRIED):
                 with _locked_manifest(self.folder):
                     install_retried(self.folder)
             self.completed = self._read()
-            names = sorted(path.name for path in self.folder.iterdir()) if self.folder.exists() else []
+            names = sorted(path.name for path in self.folder.iterdir()) if permissions.exists(self.folder) else []
         if names and MANIFEST not in names:
             shown = ", ".join(names[:3]) + (", ..." if len(names) > 3 else "")
             raise UserError(

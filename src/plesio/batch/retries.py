@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from plesio import permissions
 from plesio.batch import records
 from plesio.batch.folders import MANIFEST, part_name
 from plesio.batch.inputs import Input, Position
@@ -104,7 +105,7 @@ def _write_files(output: Output, staging: Path, indices: Iterator[int], outcomes
 
 def _merged(path: Path, covered: range, retried: set[int], outcomes: Iterator[Outcome]) -> Iterable[tuple[int, Outcome]]:
     """Yield (index, outcome) for each record of a part. Raises UserError if the part lacks lines or has too many."""
-    if not path.exists():
+    if not permissions.exists(path):
         raise _changed(path)
     with path.open("rb") as file:
         if sum(1 for _ in file) != len(covered) - len(retried) or not all(index in covered for index in retried):

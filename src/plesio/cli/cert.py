@@ -38,14 +38,14 @@ Key = ec.EllipticCurvePrivateKey
 
 def make(folder: Path, hosts: list[str], nodes: list[str], days: int) -> None:
     """Write certificates, and a CA if the folder has none. Raises UserError for a wrong name or an existing certificate."""
-    has_ca = any((folder / name).exists() for name in _names("ca"))
+    has_ca = any(permissions.exists(folder / name) for name in _names("ca"))
     if not has_ca:
         hosts, nodes = hosts or [socket.gethostname()], nodes or [ANY_NODE]
     elif not hosts and not nodes:
         raise UserError(f"{folder} has a CA already; add a machine with --host or --node, or use --renew")
     _check(hosts, nodes)
     for path in (folder / name for stem in (*hosts, *nodes) for name in _names(stem)):
-        if path.exists():
+        if permissions.exists(path):
             raise UserError(f"{path} already exists; choose another name, or extend all certificates with --renew")
     with writing_to(folder, "choose another folder"):
         permissions.make_folder(folder, 0o700)

@@ -128,7 +128,7 @@ def remember_store(folder: Path, url: str, name: str) -> None:
     """
     check_url(url)
     database, name = split_name(url, name)
-    if (folder / EMBEDDED).exists():
+    if permissions.exists(folder / EMBEDDED):
         raise UserError(f"{folder} has its own journal; omit --store and unset PLESIO_STORE, or use a new folder")
     if (before := split_name(url_of(folder), name)[1]) != name:
         raise UserError(f"{folder} belongs to the journal {before!r}, not to {name!r}; use a new folder")

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from plesio import permissions
 from plesio.errors import UserError
 from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
@@ -56,7 +57,7 @@ def prepare(folder: Path, url: str, token_path: Path, standby: bool, say: Callab
         try:
             await store.open()
             if standby or await store.get_note(TOKEN_NOTE):
-                if not token_path.exists():
+                if not permissions.exists(token_path):
                     raise UserError(
                         f"the token file {token_path} is missing; copy it from the machine that started the pool. "
                         f"For a separate pool, {'omit --standby, and ' * standby}add ?journal=NAME to the URL"

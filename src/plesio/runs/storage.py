@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import UserError
 from plesio.pool.worker import context
 from plesio.processes.logs import RUN_WARNINGS
@@ -107,7 +108,7 @@ async def add(record: dict[str, Any], spec: bytes) -> None:
     new = msgspec.json.decode(msgspec.json.encode(record), type=Record)  # refuses what `read` would refuse, such as NaN
     new.state = "submitted"
     folder = folder_of(new.run)
-    if (folder / RECORD).exists():
+    if permissions.exists(folder / RECORD):
         raise UserError(f"this pool already has a run {new.run!r}; choose another --name")
     try:
         folder.mkdir(parents=True)
@@ -153,7 +154,7 @@ async def rows() -> list[dict[str, Any]]:
 async def show(run: str) -> dict[str, Any]:
     """Return the record, the progress and the warnings of a run, and whether a task supervises the run now (`hosted`)."""
     record, path = read(run), folder_of(run) / PROGRESS
-    progress = msgspec.json.decode(path.read_bytes()) if path.exists() else {}
+    progress = msgspec.json.decode(path.read_bytes()) if permissions.exists(path) else {}
     if (warnings := folder_of(run) / RUN_WARNINGS).exists():
         progress["warnings"] = list(dict.fromkeys(warnings.read_text(errors="replace").splitlines()))
     return {**msgspec.to_builtins(record), **progress, "hosted": run in hosted and hosted[run].locked()}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+import sys
 import time
 from itertools import islice
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader, default_collate
 
 from plesio.training.launch.supervisor import Supervisor
-from plesio.training.prepared.sampling.lengths import REORDERED, SHORT_LENGTH, WHOLE_SIZE
+from plesio.training.prepared.sampling.lengths import REORDERED, SHORT_LENGTH, WHOLE_SIZE, may_keep
 from plesio.training.prepared.split import NOT_HELD_OUT
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Learner, learners, numbers, trained, values
 from tests.unit.training.test_split_loader import Stream, restored_constructors  # noqa: F401
@@ -191,10 +192,19 @@ def test_a_comprehension_does_not_hide_the_loop_that_evaluates() -> None:
     loader = learner.loaders[1]
     batches = len(loader)
     sums = {name: 0 for name in ("loss", "accuracy")}
+    assert all(x.isfinite().all() for x in learner.model.parameters()) and [y for x in ("ab", "c") for y in x]
     with torch.no_grad():
         for _ in loader:
             sums["loss"] += 1
     assert sums["loss"] == batches
+
+
+def test_a_length_with_a_default_counts_as_stored() -> None:
+    def length() -> bool:
+        return may_keep(sys._getframe(1))
+
+    kept = length() or None
+    assert kept
 
 
 def test_the_data_set_of_a_prepared_loader_can_be_pickled_and_copied() -> None:

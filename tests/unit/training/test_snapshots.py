@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from pathlib import Path
 
 import pytest
@@ -121,3 +123,15 @@ def test_damaged_frozen_parameters_are_not_loaded(tmp_path: Path) -> None:
     (tmp_path / snapshots.FROZEN_FILE).write_bytes(b"weighty")
     with pytest.raises(StoreError, match="damaged or missing"):
         snapshots.read_frozen(tmp_path)
+
+
+def test_a_disk_error_does_not_pass_for_a_missing_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def stat(*_: object, **__: object) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", stat)
+        with pytest.raises(OSError, match="Input/output"):
+            snapshots.read_frozen(tmp_path)
+        with pytest.raises(OSError, match="Input/output"):
+            snapshots.digest_of(tmp_path, "snapshot-1-5.safetensors", "")

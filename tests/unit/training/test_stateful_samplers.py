@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Iterator
 from typing import Any
@@ -46,6 +47,33 @@ def test_a_sampler_keeps_its_position_in_whatever_order_the_epochs_are_read(epoc
     plain, order = Cursor(), BatchOrder(loader_of(Cursor()))
     expected = [list(plain) for _ in range(10)]
     assert [epoch_of(order, epoch) for epoch in epochs] == [expected[epoch] for epoch in epochs]
+
+
+class Drawing(Sampler[Any]):
+    def __init__(self, samples: Iterator[int]) -> None:
+        self.by_class = {0: samples}
+
+    def __len__(self) -> int:
+        return 20
+
+    def __iter__(self) -> Iterator[Any]:
+        return itertools.islice(self.by_class[0], 20)
+
+
+@given(st.lists(st.integers(0, 9), min_size=1, max_size=6), st.integers(0, 250))
+def test_a_sampler_keeps_its_position_in_a_cycle_of_itertools(epochs: list[int], used: int) -> None:
+    plain, own = (Drawing(itertools.cycle(range(100))) for _ in range(2))
+    for sampler in (plain, own):
+        list(itertools.islice(sampler.by_class[0], used))
+    expected, order = [list(plain) for _ in range(10)], BatchOrder(loader_of(own))
+    assert [epoch_of(order, epoch) for epoch in epochs] == [expected[epoch] for epoch in epochs]
+    assert list(own) == expected[0]
+
+
+@pytest.mark.parametrize("make", [itertools.count, lambda: (n for n in range(100))])
+def test_a_sampler_with_an_iterator_that_has_no_copy_gets_a_warning(make: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    epoch_of(BatchOrder(loader_of(Drawing(make()))), 0)
+    assert WRONG_SAMPLES in capsys.readouterr().err
 
 
 def test_a_script_trains_all_samples_of_such_a_sampler() -> None:

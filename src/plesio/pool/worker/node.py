@@ -26,7 +26,7 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import SPARE, name_of
-from plesio.pool.worker import context, open_files
+from plesio.pool.worker import context, open_files, spawned
 from plesio.pool.worker.concurrent import REPLACED, ConcurrentTasks
 from plesio.pool.worker.settings import SlotSettings
 from plesio.pool.worker.slot import WorkerSlot
@@ -312,6 +312,7 @@ class WorkerNode:
         signal.signal(open_files.END_SIGNAL, open_files.flush_and_exit)
         context.enter(settings, self.tls, slot.status)
         try:
+            spawned.begin()
             WorkerSlot(settings, slot.status, self.tls, ConcurrentTasks).serve()
         finally:
             open_files.close_all()

@@ -1,4 +1,4 @@
-"""Lets the processes that a task starts import the task's script.
+"""Gives the task's script and its environment variables to the processes that a task starts.
 
 A slot imports a script under a name that no file has. A process that is not forked would not find the script's functions,
 and a `multiprocessing.Pool` would then wait for ever. Since Python 3.14, multiprocessing does not fork by default.
@@ -7,6 +7,7 @@ and a `multiprocessing.Pool` would then wait for ever. Since Python 3.14, multip
 from __future__ import annotations
 
 import multiprocessing.process
+import os
 import sys
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_file_location
@@ -19,7 +20,7 @@ class _StartFolder(str):
     """Replaces multiprocessing's ORIGINAL_DIR. multiprocessing and joblib pickle that value for each new process."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _announce, (str(self), _files)
+        return _announce, (str(self), _files, dict(os.environ))
 
 
 class _ScriptFinder:
@@ -28,11 +29,21 @@ class _ScriptFinder:
         return spec_from_file_location(name, _files[name]) if name in _files else None
 
 
+def begin() -> None:
+    """Call this at a slot's start. Its fork server then ends with it, and new processes get its newest variables."""
+    multiprocessing.set_forkserver_preload(["plesio.processes.fork_server", "__main__"])
+    _replace_folder()
+
+
+def _replace_folder() -> None:
+    process = vars(multiprocessing.process)
+    process["ORIGINAL_DIR"] = _StartFolder(process["ORIGINAL_DIR"] or "/")
+
+
 def offer(name: str, file: str) -> None:
     """Let the processes that this process starts import the file as a module with this name."""
     _files[name] = file
-    process = vars(multiprocessing.process)
-    process["ORIGINAL_DIR"] = _StartFolder(process["ORIGINAL_DIR"] or "/")
+    _replace_folder()
     end_reused()
 
 
@@ -42,8 +53,11 @@ def end_reused() -> None:
         vars(loky)["_executor"] = None
 
 
-def _announce(folder: str, files: dict[str, str]) -> _StartFolder:
-    """Make the scripts importable in a new process."""
+def _announce(folder: str, files: dict[str, str], variables: dict[str, str]) -> _StartFolder:
+    """Make the scripts importable in a new process, and give it the environment variables of its task."""
+    if any("multiprocessing.forkserver" in word for word in sys.orig_argv):  # it has those of the slot's first task
+        os.environ.clear()
+        os.environ.update(variables)
     _files.update(files)
     if _ScriptFinder not in sys.meta_path:
         sys.meta_path.append(_ScriptFinder)

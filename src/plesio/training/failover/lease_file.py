@@ -6,6 +6,8 @@ import struct
 import time
 from pathlib import Path
 
+from plesio import permissions
+
 FILE = "lease"
 POLL_S = 0.03
 IF_DELETED = "if a standby takes over, start this machine again with `plesio run --standby`, or else resume with --store"
@@ -43,7 +45,7 @@ class LeaseFile:
 
     def wait(self) -> int:
         """Block until the lease is held, and return its epoch. In a run without --store, return 0 at once."""
-        if not self.path.exists():
+        if not permissions.exists(self.path):
             return 0
         while not self.is_held():
             time.sleep(POLL_S)

@@ -8,6 +8,7 @@ import zlib
 from hashlib import sha256
 from pathlib import Path
 
+from plesio import permissions
 from plesio.journal.store import Store
 from plesio.training.reports.files import append, replace
 
@@ -29,7 +30,7 @@ class StoredLog:
     async def save(self, epoch: int) -> None:
         """Copy all complete lines to the store. Raises Fenced."""
         async with self._saving:
-            if not self._path.exists():
+            if not permissions.exists(self._path):
                 return
             with self._path.open("rb") as file:
                 found = os.fstat(file.fileno())
@@ -58,7 +59,7 @@ class StoredLog:
         """Give the file all lines that the store has. Raises OSError."""
         if not (stored := await self.read()):
             return
-        local = self._path.read_bytes() if self._path.exists() else b""
+        local = self._path.read_bytes() if permissions.exists(self._path) else b""
         if stored.startswith(local):
             append(self._path, stored[len(local) :])  # `plesio top` would read a replaced file from its start again
         elif not local.startswith(stored):

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import WireError
 from plesio.training.groups import messages as m
 from plesio.training.synchronizer import snapshots
@@ -41,7 +42,7 @@ class Directory:
         self._changed = asyncio.Event()
         self._replies: dict[str, bytes] = {}  # `agreed`, encoded; all waiting replies share these bytes
         path = run_dir / m.AGREED_FILE
-        self.agreed: dict[str, list[str]] = json.loads(path.read_text()) if path.exists() else {}
+        self.agreed: dict[str, list[str]] = json.loads(path.read_text()) if permissions.exists(path) else {}
 
     def accept(self, channel: wire.Channel) -> None:
         if len(self.links) >= MAX_LINKS and channel.role != m.OWNER:

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from plesio import deferred, values
+from plesio import deferred, permissions, values
 from plesio.errors import CannotSend, PlesioError, UserError
 from plesio.processes import logs
 from plesio.processes.launcher import succeeded
@@ -158,7 +158,7 @@ class KeptState:
         return self._first
 
     def _take_over(self, kept: KeptObject) -> None:
-        if not (self._script.engine.arrivals.steps or kept.path.exists()):  # the run has only just begun
+        if not (self._script.engine.arrivals.steps or permissions.exists(kept.path)):  # the run has only just begun
             return
         if (saved := self._read(kept, "lacks the changes of the former first learner")) is not None:
             kept.forget_replaced()

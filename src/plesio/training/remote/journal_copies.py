@@ -18,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import StoreError
 from plesio.journal.leadership import Head
 from plesio.journal.sqlite import READ_HEAD
@@ -76,7 +77,7 @@ def pending(run_dir: Path, state: DurableRun) -> tuple[list[s.Stimulus], list[s.
 
     All learners must join again: a learner that has survived may hold leases that are newer than the copy.
     """
-    if not (run_dir / PENDING).exists():
+    if not permissions.exists(run_dir / PENDING):
         return [], []
     report = msgspec.json.decode((run_dir / PENDING).read_bytes(), type=s.SnapshotWritten | None)
     commit = [s.Merged(report.incarnation, report.version), report] if report is not None else []

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import JournalRewound, StoreError
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
@@ -153,7 +154,7 @@ class RemoteSnapshots(snapshots.SnapshotFolder):
 
     def _frozen_digest(self) -> str:
         path = self.path / snapshots.FROZEN_DIGEST
-        return path.read_text() if path.exists() else ""
+        return path.read_text() if permissions.exists(path) else ""
 
     def _say(self, text: str) -> None:
         with contextlib.suppress(OSError):

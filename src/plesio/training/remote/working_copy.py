@@ -15,6 +15,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from plesio import permissions
 from plesio.errors import Fenced, StoreError, UserError
 from plesio.training.remote import journal_copies, owners
 from plesio.training.remote.files import RemoteFiles
@@ -93,11 +94,11 @@ class WorkingCopy:
         logs = {f"logs/{name}": size_bytes for name, size_bytes in self.files.sizes("logs").items()}
         for name, size_bytes in (self.files.sizes() | logs).items():
             path = self.run_dir / name
-            if name in logs and path.exists() and path.stat().st_size >= size_bytes:
+            if name in logs and permissions.exists(path) and path.stat().st_size >= size_bytes:
                 continue  # the local log may tell why the run has crashed
             if wanted.fullmatch(name) and (data := self.files.read(name, size_bytes)) is not None:
                 path.parent.mkdir(parents=True, exist_ok=True)
-                has_own = name == journal_copies.EVENTS and self.owner is None and path.exists()
+                has_own = name == journal_copies.EVENTS and self.owner is None and permissions.exists(path)
                 if has_own and not data.startswith(own := path.read_bytes()):
                     replace(self.run_dir / OWN_EVENTS, own)
                 replace(path, data)
@@ -127,7 +128,7 @@ class WorkingCopy:
                 thread.join()
         self.files.marker = owners.FOLDER
         if self._used:
-            led = (self.run_dir / journal_copies.EVENTS).exists() and not (
+            led = permissions.exists(self.run_dir / journal_copies.EVENTS) and not (
                 self.run_dir / journal_copies.PENDING
             ).exists()
             if self.owner is not None and led:

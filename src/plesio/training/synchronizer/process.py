@@ -252,7 +252,7 @@ class Synchronizer:
         await self._begin_lineage(order.spec.downlink, frozen)
         version = Version(order.lineage, order.version.number if order.version is not None else 0)
         name = order.snapshot or snapshot_name(version)
-        if not order.snapshot and not (self.run_dir / name).exists():
+        if not order.snapshot and not snapshots.has(self.run_dir, name):
             return  # the run has no version yet
         if name.endswith(f"-{version.number}.safetensors"):  # after WentBack, newer snapshots are committed ones
             snapshots.clean(self.run_dir, name)
@@ -337,7 +337,7 @@ class Synchronizer:
             code = await self._in_thread(digest, data)
             if self.versions.newest in (None, version):
                 await self._in_thread(self.outer.load, data)
-                written = (self.run_dir / snapshots.FROZEN_DIGEST).exists()
+                written = snapshots.has(self.run_dir, snapshots.FROZEN_DIGEST)
                 if not written and (frozen := await self._in_thread(self.outer.frozen_file)):
                     await self._in_thread(snapshots.write_frozen, self.run_dir, frozen)
                 self._loaded(version, code)

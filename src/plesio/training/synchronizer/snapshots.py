@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from plesio import formats
+from plesio import formats, permissions
 from plesio.errors import StoreError
 from plesio.training.core.stimuli import SnapshotWritten
 
@@ -171,9 +171,14 @@ def read_or_earlier(folder: Path, name: str, digests: dict[str, str]) -> tuple[s
     raise all_damaged(folder / name)
 
 
+def has(folder: Path, name: str) -> bool:
+    """Return whether the folder has this file. Raises OSError if the disk cannot tell."""
+    return permissions.exists(folder / name)
+
+
 def digest_of(folder: Path, name: str, code: str) -> str:
     """Return a snapshot's digest without holding the file in memory; '' in the cases in which `read` returns None."""
-    if number_of(name) is None or not (folder / name).exists():
+    if number_of(name) is None or not has(folder, name):
         return ""
     with (folder / name).open("rb") as file:
         found = file_digest(file, sha256).hexdigest()[:DIGEST_LENGTH]
@@ -214,8 +219,8 @@ def write_frozen(folder: Path, data: bytes) -> None:
 def read_frozen(folder: Path) -> bytes:
     """Return the file of frozen parameters; b'' if the run has none. Raises StoreError if it is damaged or missing."""
     path, code = folder / FROZEN_FILE, folder / FROZEN_DIGEST
-    data = path.read_bytes() if path.exists() else b""
-    if code.exists() and code.read_bytes() != digest(data).encode():
+    data = path.read_bytes() if has(folder, FROZEN_FILE) else b""
+    if has(folder, FROZEN_DIGEST) and code.read_bytes() != digest(data).encode():
         raise StoreError(f"{path} is damaged or missing; {RESTORE}")
     return data
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import copy
+import copyreg
+import gc
+import itertools
 from collections.abc import Iterator, Sized
 from typing import Any, NamedTuple
 
@@ -19,11 +22,13 @@ class SamplerCopy(NamedTuple):
     """A sampler, and all objects that were copied with it. Without such objects, it is the user's own sampler.
 
     `failed`: whether the sampler needs a copy, but something in it, such as an open file, cannot be copied.
+    `has_iterator`: whether that is a generator or an object of itertools, which has a position.
     """
 
     sampler: Any
     objects: tuple[Any, ...] = ()
     failed: bool = False
+    has_iterator: bool = False
 
 
 def copy_sampler(loader: DataLoader[Any]) -> SamplerCopy:
@@ -33,11 +38,23 @@ def copy_sampler(loader: DataLoader[Any]) -> SamplerCopy:
     if all(type(part).__module__.startswith("torch.utils.data") for part in (found, loader.sampler)):
         return SamplerCopy(found)
     kept = {id(part): part for part in (data, *getattr(data, "__dict__", {}).values())}  # do not copy the data
+    copyreg.dispatch_table[itertools.cycle] = _reduce_cycle  # since Python 3.14, itertools cannot copy its objects
     try:
         copied = copy.deepcopy(found, kept)
-    except (TypeError, RuntimeError):
-        return SamplerCopy(found, failed=True)
+    except (TypeError, RuntimeError) as error:
+        return SamplerCopy(found, failed=True, has_iterator="'itertools." in str(error) or "'generator'" in str(error))
+    finally:
+        copyreg.dispatch_table.pop(itertools.cycle, None)
     return SamplerCopy(copied, tuple(new for old, new in kept.items() if id(new) != old))
+
+
+def _reduce_cycle(cycle: Any) -> tuple[Any, ...]:
+    *rest, seen = (x for x in gc.get_referents(cycle) if x is not itertools.cycle)  # `rest`: the source, until it has ended
+    return _cycle_of, (*rest, seen) if rest else ([next(cycle) for _ in seen],)  # a whole turn keeps the position
+
+
+def _cycle_of(*parts: Any) -> Iterator[Any]:
+    return itertools.cycle(itertools.chain(*parts))
 
 
 def with_inner(samplers: list[Any], dataset: Any) -> list[Any]:

@@ -35,6 +35,10 @@ MOVED_TWICE = (
     "a DataLoader's sampler keeps a position between its loops, and the script changes the sampler, too. If the script sets "
     f"that position, it advances twice, and {WRONG_SAMPLES}. Then set it in a method of the sampler, such as `set_epoch`"
 )
+NO_COPY = (
+    "a DataLoader's sampler keeps a generator or an iterator of itertools, which cannot be copied. So plesio's own loops "
+    f"advance it, a restarted learner begins it again, and {WRONG_SAMPLES}. Keep a list and a position instead"
+)
 PLAIN = {int, str, np.int64, np.int32}  # samples that can be compared as they are
 SHORT = 10_000  # entries; see `_data_state`
 MARGIN = 8  # samples; a smaller difference between two epochs can be chance
@@ -146,6 +150,8 @@ class SamplerEpochs:
 
     def _read(self, copy: SamplerCopy, seed: int, epoch: int) -> list[Any]:
         """Seed all generators for this epoch, and loop over the sampler once."""
+        if copy.has_iterator:
+            self._warn(NO_COPY)
         own = mix(seed, epoch)
         for index, part in enumerate(filter(is_seedable, with_inner([copy.sampler], self._loader.dataset))):
             part.initial_seed, part.epoch = mix(own, index) if index else own, 0

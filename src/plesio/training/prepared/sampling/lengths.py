@@ -42,6 +42,7 @@ WHOLE_SIZE = (
 PLANS = re.compile(r"backward|^step$|optim|sched|LR|^_?train(?!$|ing$)|_train$|^fit$")
 NO_GRADIENTS = frozenset({"no_grad", "inference_mode"})
 VARIABLES = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")
+LOOP_ENDS = ("JUMP", "END_FOR", "POP_ITER")
 COMPREHENSION_ENDS = ("LIST_APPEND", "MAP_ADD", "SET_ADD")
 
 
@@ -111,10 +112,10 @@ def evaluated_next(frame: FrameType) -> list[object]:
 def _evaluated_next(code: CodeType, offset: int) -> tuple[str, ...]:
     steps = [x for x in dis.get_instructions(code) if x.offset > offset and x.opname != "EXTENDED_ARG"]
     for at, (head, loop) in enumerate(itertools.pairwise(steps)):
-        if loop.opname == "FOR_ITER":
+        if loop.opname == "FOR_ITER" and steps[at + 2].opname != "TO_BOOL":  # Python inlines `all` and `any` as loops
             names = _names(x for x in steps if x.offset < loop.argval)  # up to the loop's end
             evaluates = names & NO_GRADIENTS and "train" not in names and not any(map(PLANS.search, names))
-            last = [x.opname for x in steps if x.offset < loop.argval and not x.opname.startswith("JUMP")][-1]
+            last = [x.opname for x in steps if x.offset < loop.argval and not x.opname.startswith(LOOP_ENDS)][-1]
             if evaluates or last not in COMPREHENSION_ENDS:
                 return _header(steps[:at], head) if evaluates else ()
     return ()
@@ -146,7 +147,7 @@ def _is_only_shown(code: CodeType, offset: int) -> bool:
     """Return whether the statement at `offset` neither stores nor divides, as in `print(len(loader))`."""
     for step in (x for x in dis.get_instructions(code) if x.offset > offset):
         is_division = step.opname == "BINARY_OP" and step.argrepr.startswith("/")
-        if is_division or step.opname.startswith(("POP_TOP", "STORE_", "RETURN_", "FOR_ITER")):
+        if is_division or step.opname.startswith(("POP_TOP", "STORE_", "RETURN_", "FOR_ITER", "COPY")):  # COPY: `x or 1`
             return step.opname == "POP_TOP"
     return False
 
