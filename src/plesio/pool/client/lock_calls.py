@@ -299,12 +299,15 @@ class LockRequests:
             self._unreported[number] = now_s + NOTICE_S, request
         return not is_late
 
+    def _late_requests(self, now_s: float) -> dict[int, LockRequest]:
+        return {number: request for number, (at_s, request) in self._unreported.items() if at_s < now_s}
+
     def renew(self, now_s: float) -> None:
         """Send the periodic messages that are due: they renew the lease of this client's locks, and acknowledge replies."""
         self._withdraw_failed()
         with self._lock:
             due = self._requests.due(now_s)
-            late = {number: request for number, (at_s, request) in self._unreported.items() if at_s < now_s}
+            late = self._late_requests(now_s)
             self._unreported.update({number: (now_s + AGAIN_S, request) for number, request in late.items()})
             if late:
                 self._asked_s = min(self._asked_s, now_s)

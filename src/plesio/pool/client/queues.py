@@ -81,7 +81,7 @@ class ReceivedMessage:
     __hash__ = object.__hash__
 
     def __del__(self) -> None:
-        if not self.settled and self.id in self._unsettled:
+        if not getattr(self, "settled", True) and self.id in self._unsettled:  # Ctrl-C can interrupt `__init__`
             self._consumer.note_dropped(self.id)
 
     def _load(self, shares: SegmentStore) -> None:

@@ -54,9 +54,12 @@ class UnreadRefusals:
         """Forget the refusals of these tasks, because the program has read them or has cancelled the tasks."""
         with self._lock:
             for id in ids:
-                if (refusal := self._by_id.pop(id, None)) is not None:
-                    for task in refusal.tasks:
-                        del task.refused[id]
+                self._forget_one(id)
+
+    def _forget_one(self, id: int) -> None:
+        if (refusal := self._by_id.pop(id, None)) is not None:
+            for task in refusal.tasks:
+                del task.refused[id]
 
     def raise_first(self, others: set[int]) -> None:
         """Raise the oldest unread refusal, with a count of the rest. A refusal caused in a task is raised only in that task.
@@ -64,29 +67,37 @@ class UnreadRefusals:
         Refusals of other threads count too, except those of the threads in `others`. The caller's refusals are then
         forgotten. Another thread's are kept, so that it still gets the error before it acknowledges a message.
         """
-        thread, tasks = threading.get_ident(), submitted.current()
         with self._lock:
-            found = {
-                id: x for id, x in self._by_id.items()
-                if (any(task in tasks for task in x.tasks) if x.tasks else
-                    x.thread == thread or not (x.raised or x.thread in others))
-            }  # fmt: skip
-            for refusal in found.values():
-                refusal.raised = True
-            self.forget([id for id, x in found.items() if x.tasks or x.thread == thread])
+            found = self._take(others)
         if found:
             first = next(iter(found.values()))
             first.error.add_note(f"The pool refused {first.what}{_more(len(found))}.")
             raise first.error
 
+    def _take(self, others: set[int]) -> dict[int, UnreadRefusal]:
+        thread, tasks = threading.get_ident(), submitted.current()
+        found = {
+            id: x for id, x in self._by_id.items()
+            if (any(task in tasks for task in x.tasks) if x.tasks else
+                x.thread == thread or not (x.raised or x.thread in others))
+        }  # fmt: skip
+        for refusal in found.values():
+            refusal.raised = True
+        self.forget([id for id, x in found.items() if x.tasks or x.thread == thread])
+        return found
+
+    def _take_due(self, now_s: float) -> list[UnreadRefusal]:
+        unknown = [x for x in self._by_id.values() if not (x.raised or x.printed)]
+        due = [x for x in unknown if x.at_s + NOTICE_S <= now_s]
+        self.due_s = time.monotonic() + NOTICE_S if len(due) < len(unknown) else math.inf
+        for refusal in due:
+            refusal.printed = True
+        return due
+
     def print_due(self, now_s: float) -> None:
         """Print one line about the refusals that are older than NOTICE_S, unless they were raised or printed before."""
         with self._lock:
-            unknown = [x for x in self._by_id.values() if not (x.raised or x.printed)]
-            due = [x for x in unknown if x.at_s + NOTICE_S <= now_s]
-            self.due_s = time.monotonic() + NOTICE_S if len(due) < len(unknown) else math.inf
-            for refusal in due:
-                refusal.printed = True
+            due = self._take_due(now_s)
         if due:
             text = f"the pool refused {due[0].what}{_more(len(due))}, and the program has not read the error"
             say(f"{text}: {due[0].error}")

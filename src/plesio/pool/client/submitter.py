@@ -228,8 +228,7 @@ class TaskSubmitter:
 
     def unfinished(self, submitted_by: object) -> list[Future]:
         """Return the futures of one client's tasks that have not ended."""
-        with self._lock:
-            return [future for future in self._futures.values() if future.submitted_by is submitted_by]
+        return [future for future in self._futures.copy().values() if future.submitted_by is submitted_by]
 
     def note_waiting(self) -> None:
         """Record that the program has asked for a task that has not ended."""
@@ -239,7 +238,7 @@ class TaskSubmitter:
     def is_awaited(self) -> bool:
         """Whether the program waits for a future without reading the connection, for example in a coroutine."""
         with self._lock:
-            return any(future.has_waiters() for future in self._futures.values())
+            return any(map(Future.has_waiters, self._futures.values()))
 
     def add_callback(self, future: Future, callback: Callable[[Future], object]) -> None:
         """Call `callback(future)` when the future's task ends, or immediately if it has ended."""
@@ -304,23 +303,15 @@ class TaskSubmitter:
         durable: list[Callable[[], object]] = []
         with self._lock:
             if isinstance(message, e.SendResults):
-                for id, data in zip(message.ids, message.results, strict=True):
-                    if (future := self._futures.get(id)) is not None:
-                        future.succeed(data)
-                        del self._futures[id]  # not earlier: after Ctrl-C, the client must ask for the result again
-                        if future.callbacks:
-                            ended.append(future)
+                self._succeed(message, ended)
             elif isinstance(message, e.SendFailure):
                 if (future := self._futures.get(message.id)) is not None:
                     future.fail(message.kind, message.message, message.exception)
                     ended.append(self._futures.pop(message.id))
-            elif isinstance(message, e.AcceptTasks):
+            elif isinstance(message, e.DeclineTasks) and message.retry_s > 0 and self._resubmit:
+                self.submissions.postpone(message.first, time.monotonic() + message.retry_s, message.reason != TOO_EARLY)
+            elif isinstance(message, e.AcceptTasks | e.DeclineTasks):
                 ended, durable = self._confirmed(message)
-            elif isinstance(message, e.DeclineTasks):
-                if message.retry_s > 0 and self._resubmit:
-                    self.submissions.postpone(message.first, time.monotonic() + message.retry_s, message.reason != TOO_EARLY)
-                else:
-                    ended, durable = self._confirmed(message)
             elif isinstance(message, e.InviteRetry):
                 self.submissions.retry_now(message.first)
                 self._link.wake()
@@ -331,6 +322,14 @@ class TaskSubmitter:
         for future in ended:
             future.run_callbacks()
         return True
+
+    def _succeed(self, message: e.SendResults, with_callbacks: list[Future]) -> None:
+        for id, data in zip(message.ids, message.results, strict=True):
+            if (future := self._futures.get(id)) is not None:
+                future.succeed(data)
+                del self._futures[id]  # not earlier: after Ctrl-C, the client must ask for the result again
+                if future.callbacks:
+                    with_callbacks.append(future)
 
     def _confirmed(self, message: e.AcceptTasks | e.DeclineTasks) -> tuple[list[Future], list[Callable[[], object]]]:
         """Handle the pool's answer to submissions. Return the futures that end now, and the functions to call.

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.protocol import NOT_TRAINED
@@ -36,6 +37,11 @@ SKIPS = (
     f"{NOT_TRAINED}, even if the summary counts them as applied. "
     "If the script skips batches or epochs by its own count, as with `if i < step % len(loader): continue`, "
     "remove those lines. A fast learner takes more steps than len(loader), so these lines lose batches and whole epochs"
+)
+IN_THREAD = (
+    "another thread loops over the prepared DataLoader while the script trains, as `BackgroundGenerator(loader)` does. "
+    "Such a loop exchanges weights, so it could change them in the middle of a step. Loop over the loader directly, and use "
+    "its `num_workers`; or start the thread in the `__iter__` of a subclass of DataLoader, and prepare that"
 )
 
 
@@ -58,6 +64,7 @@ class Accumulation:
         self._noted = script.optimizer_steps, script.rejoins  # when `_pending` was counted
         self._warned = self._told_of_skips = False
         self._began_at_once = False  # whether a pass has trained on its first batch, unlike a script that reads ahead
+        self._reader = 0  # the thread that has got the newest batch
         self._in_a_row: int | None = 0  # on how many batches the newest pass has trained; None: not on consecutive ones
 
     @property
@@ -89,6 +96,7 @@ class Accumulation:
         since_step: int | None = None  # None before the first step, whose batches include those that are read ahead
         for index, batch in enumerate(batches):
             activity, steps, counts = script.activity, script.optimizer_steps, not script.ignores_steps
+            self._reader = threading.get_ident()
             try:
                 yield batch
             finally:
@@ -105,13 +113,17 @@ class Accumulation:
                 self._samples, self._noted = script.samples, (script.optimizer_steps, script.rejoins)
         self._cached = (since_step or 0) if self._cached_group and not script.engine.arrivals.run_over else 0
 
+    def refuse_reading_thread(self, in_pass: bool) -> None:
+        """In an optimizer's step, raise UserError if another thread reads the loader."""
+        if in_pass and self._reader not in (0, threading.get_ident()):
+            raise UserError(IN_THREAD)
+
     def note_first_use(self, unused: int | None) -> None:
         """After a pass, warn once if the script skips batches. `unused`: how many it got before it trained."""
         self._began_at_once |= unused == 0
         # A script that caches or filters its batches does not train on all later ones.
         skips = self._began_at_once and min(unused or 0, self._in_a_row or 0) >= FEWEST_SKIPPED
-        may_read_ahead = threading.current_thread() is not threading.main_thread()
-        if skips and self._script.learners > 1 and not (may_read_ahead or self._told_of_skips):
+        if skips and self._script.learners > 1 and not self._told_of_skips:
             self._told_of_skips = True
             logs.warn(SKIPS.format(unused))
 

@@ -43,7 +43,8 @@ NOT_PREPARED = (
 OUTSIDE = (
     "the script trains outside of a loop over a prepared DataLoader, for example with batches or features that it has kept "
     f"in a list. plesio cannot divide these, so the learners {TOO_LONG}. Put the data into a DataLoader, give that to "
-    "run.prepare(...), and train in a loop over it. Ignore this warning if each learner has its own data"
+    "run.prepare(...), and train in a loop over it. Ignore this warning if each learner has its own data, or if only "
+    "the first steps do this"
 )
 REBUILT = (
     "the script trains with a new DataLoader for the data of a prepared one, as Opacus's BatchMemoryManager does. plesio "

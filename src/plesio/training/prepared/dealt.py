@@ -121,6 +121,7 @@ class DealtLoader(PreparedLoader):
 
     def check_step(self) -> None:
         """End a late learner's script if it trains for longer than the first learner's script has."""
+        self.accumulation.refuse_reading_thread(self._passing)
         participant, is_tracked = self._script.engine.participant, self._passing and not self._script.equal_parts
         participant.first.epoch = self._epoch if is_tracked else -1
         if is_tracked and 0 < participant.units.epochs <= self._epoch:
@@ -318,7 +319,7 @@ class DealtLoader(PreparedLoader):
         return unit
 
     def _drawing(self, dataset: Dataset, first: UnitId) -> Callable[[], list[DrawnBatch]]:
-        """Return a function for `Drawn.begin`. The function draws the unit `first`, and then further free units."""
+        """Return a function for `Drawn.load`. The function draws the unit `first`, and then further free units."""
         engine, units = self._script.engine, [first]
 
         def draw() -> list[DrawnBatch]:
@@ -351,10 +352,9 @@ class DealtLoader(PreparedLoader):
         """Yield the batches that `draw` returns, as the user's DataLoader would load them."""
         if self._inner is None or not self._loader.persistent_workers:  # the script may have changed its loader
             self._inner = load(self._loader, self._drawn)
-        self._drawn.begin(draw)
         finished = False
         try:
-            yield from self._inner
+            yield from self._drawn.load(self._inner, draw)
             finished = True
         finally:
             if not finished:  # the script has left its loop

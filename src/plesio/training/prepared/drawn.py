@@ -6,10 +6,13 @@ stands for zero, one or several batches.
 
 from __future__ import annotations
 
+import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
 from typing import Any, NamedTuple
 
+from plesio.signal_safe import guarded
 from plesio.training.core.units import UnitId
 
 
@@ -50,6 +53,18 @@ class DrawnBatch(NamedTuple):
     rejoins: int  # how often the learner had joined again when it drew the unit
 
 
+class _Loop:
+    """One loop over the inner DataLoader, whose `__iter__` may read ahead in a thread.
+
+    `draw` can change the weights. So the script holds `turn`, except while it waits for a batch.
+    """
+
+    def __init__(self, draw: Callable[[], list[DrawnBatch]]) -> None:
+        self.draw, self.turn, self.thread = draw, guarded(threading.Lock()), threading.get_ident()
+        self.has_ended = False
+        self.error: BaseException | None = None  # of `draw` in another thread
+
+
 class Drawn:
     """The sampler of DealtLoader's inner DataLoader. `batches`: the drawn batches that were not yielded yet.
 
@@ -60,21 +75,36 @@ class Drawn:
         self._own_part = own_part
         self.batches: deque[DrawnBatch] = deque()
         self._unloaded: deque[DrawnBatch] = deque()  # the batches among them that the DataLoader has not asked for
-        self._draw: Callable[[], list[DrawnBatch]] = list
+        self._loop = _Loop(list)
 
-    def begin(self, draw: Callable[[], list[DrawnBatch]]) -> None:
-        """Begin a loop. `draw` returns the batches of the next unit, or [] if there is no unit for now."""
-        self._draw = draw
+    def load(self, loader: Iterable[Any], draw: Callable[[], list[DrawnBatch]]) -> Iterator[Any]:
+        """Yield the batches of the inner DataLoader. `draw` returns those of the next unit, or [] if there is none now."""
+        loop = self._loop = _Loop(draw)
         self.batches.clear()
         self._unloaded.clear()
+        try:
+            for batch in loader:
+                with loop.turn:
+                    yield batch
+        finally:
+            with loop.turn:
+                loop.has_ended = True
+        if loop.error is not None:
+            raise loop.error
 
     def __iter__(self) -> Iterator[Any]:
-        return self
+        return map(self._next, repeat(self._loop))  # unlike a generator, this can go on after StopIteration
 
-    def __next__(self) -> Any:
-        if not self._unloaded:
-            self._unloaded.extend(self._draw())
-            self.batches.extend(self._unloaded)
-        if not self._unloaded:
-            raise StopIteration
-        return self._own_part(self._unloaded.popleft().samples)
+    def _next(self, loop: _Loop) -> Any:
+        with loop.turn:
+            if not (self._unloaded or loop.has_ended):
+                try:
+                    self._unloaded.extend(loop.draw())
+                except BaseException as error:
+                    if threading.get_ident() == loop.thread:
+                        raise
+                    loop.error, loop.has_ended = error, True  # if the thread died, the script could wait for ever
+                self.batches.extend(self._unloaded)
+            if loop.has_ended or not self._unloaded:
+                raise StopIteration
+            return self._own_part(self._unloaded.popleft().samples)
