@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import queue
 import threading
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -64,6 +66,33 @@ def test_the_script_gets_an_error_that_the_loaders_thread_has_met() -> None:
     with pytest.raises(WireError, match="the run is gone"):
         for _ in learner.loaders[0]:
             learner.train()
+
+
+def test_a_thread_of_a_loop_that_was_left_takes_no_batches_from_persistent_workers() -> None:
+    class Recorded(BackgroundLoader):
+        def __iter__(self) -> Any:
+            iterators.append(DataLoader.__iter__(self))
+            return in_background(iterators[-1], 100)
+
+    iterators: list[Any] = []
+    learner = Learner(Dealer(), 0, Recorded(numbers(), BATCH, shuffle=True, num_workers=1, persistent_workers=True))
+    for _ in range(2):
+        for _ in learner.loaders[0]:
+            learner.train()
+            break
+    assert len(iterators) == 2 and iterators[0] is not iterators[1]
+
+
+def test_a_script_may_wait_for_a_step_in_another_thread() -> None:
+    learner, seen = Learner(Dealer(), 0, DataLoader(numbers(), BATCH, shuffle=True)), list[int]()
+    with ThreadPoolExecutor(1) as helper:
+        for (batch,) in learner.loaders[0]:
+            helper.submit(learner.train).result(60)
+            seen += batch.tolist()
+        assert sorted(seen) == list(range(SAMPLES))
+        with pytest.raises(UserError, match="another thread loops"):
+            for _ in itertools.pairwise(learner.loaders[0]):  # it reads ahead
+                helper.submit(learner.train).result(60)
 
 
 def test_a_thread_that_loops_over_the_prepared_loader_is_refused() -> None:

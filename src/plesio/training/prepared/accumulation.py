@@ -64,7 +64,7 @@ class Accumulation:
         self._noted = script.optimizer_steps, script.rejoins  # when `_pending` was counted
         self._warned = self._told_of_skips = False
         self._began_at_once = False  # whether a pass has trained on its first batch, unlike a script that reads ahead
-        self._reader = 0  # the thread that has got the newest batch
+        self._reader = 0  # the thread that has got the newest batch; 0: the main thread, and it does not read ahead
         self._in_a_row: int | None = 0  # on how many batches the newest pass has trained; None: not on consecutive ones
 
     @property
@@ -96,7 +96,8 @@ class Accumulation:
         since_step: int | None = None  # None before the first step, whose batches include those that are read ahead
         for index, batch in enumerate(batches):
             activity, steps, counts = script.activity, script.optimizer_steps, not script.ignores_steps
-            self._reader = threading.get_ident()
+            is_script = threading.current_thread() is threading.main_thread() and not reads_ahead
+            self._reader = 0 if is_script else threading.get_ident()  # the script may wait for a step in another thread
             try:
                 yield batch
             finally:

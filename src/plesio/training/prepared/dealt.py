@@ -350,8 +350,8 @@ class DealtLoader(PreparedLoader):
 
     def _load(self, draw: Any) -> Iterator[Any]:
         """Yield the batches that `draw` returns, as the user's DataLoader would load them."""
-        if self._inner is None or not self._loader.persistent_workers:  # the script may have changed its loader
-            self._inner = load(self._loader, self._drawn)
+        if self._inner is None or not self._loader.persistent_workers or self._drawn.has_reader:
+            self._inner = load(self._loader, self._drawn)  # anew, because the script may have changed its loader
         finished = False
         try:
             yield from self._drawn.load(self._inner, draw)

@@ -6,6 +6,7 @@ stands for zero, one or several batches.
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -61,7 +62,7 @@ class _Loop:
 
     def __init__(self, draw: Callable[[], list[DrawnBatch]]) -> None:
         self.draw, self.turn, self.thread = draw, guarded(threading.Lock()), threading.get_ident()
-        self.has_ended = False
+        self.has_ended = self.has_reader = False
         self.error: BaseException | None = None  # of `draw` in another thread
 
 
@@ -85,17 +86,28 @@ class Drawn:
         try:
             for batch in loader:
                 with loop.turn:
+                    if loop.error is not None:
+                        break
                     yield batch
+            else:
+                loop.has_reader = False
         finally:
-            with loop.turn:
-                loop.has_ended = True
+            if not sys.is_finalizing():  # then a thread that has got the lock can never release it
+                with loop.turn:
+                    loop.has_ended = True
         if loop.error is not None:
             raise loop.error
+
+    @property
+    def has_reader(self) -> bool:
+        """Whether a thread of the last loop may still take batches from the DataLoader's persistent workers."""
+        return self._loop.has_reader
 
     def __iter__(self) -> Iterator[Any]:
         return map(self._next, repeat(self._loop))  # unlike a generator, this can go on after StopIteration
 
     def _next(self, loop: _Loop) -> Any:
+        loop.has_reader |= threading.get_ident() != loop.thread
         with loop.turn:
             if not (self._unloaded or loop.has_ended):
                 try:
