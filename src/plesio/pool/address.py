@@ -213,16 +213,18 @@ def _wait_while(condition: Callable[[], bool], timeout_s: float) -> bool:
 
 
 def disk_problem(folder: Path) -> str:
-    """Return a message if the disk of a pool's folder is full, otherwise ''. A full disk has no room to log this."""
+    """Return a message if the disk of a pool's folder is full or read-only, otherwise ''. No log can say this."""
     with contextlib.suppress(OSError):
         disk = os.statvfs(folder)
+        if disk.f_flag & os.ST_RDONLY:
+            return f"the disk of {folder} is read-only; repair it and start the pool again, or choose another folder"
         if disk.f_blocks and disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES:
             return f"the disk of {folder} is full; free some space and start the pool again, or choose another folder"
     return ""
 
 
 def check_disk(folder: Path) -> None:
-    """Raise StoreError if the disk of a pool's folder is full."""
+    """Raise StoreError if the disk of a pool's folder is full or read-only."""
     if problem := disk_problem(folder):
         raise StoreError(problem)
 

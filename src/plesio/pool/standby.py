@@ -165,11 +165,16 @@ async def _report_standbys(store: Store, own: Candidate, say: Callable[[str], No
 
 
 async def _report_disk(folder: Path, say: Callable[[str], None]) -> None:
-    was_full = False
+    problem = ""
     while True:
-        if was_full != (was_full := bool(disk_problem(folder))):
-            effect = "this host can still lead, but it loses its logs, and large values are slower; free some space"
-            say(f"warning: the disk of {folder} is full; {effect}" if was_full else f"the disk of {folder} has room again")
+        if problem != (problem := disk_problem(folder)):
+            if not problem:
+                say(f"the disk of {folder} has room again")
+            elif "is read-only;" in problem:
+                say(f"warning: the disk of {folder} is read-only, so large values fail while this host leads; end it")
+            else:
+                effect = "this host can still lead, but it loses its logs, and large values are slower; free some space"
+                say(f"warning: the disk of {folder} is full; {effect}")
         await asyncio.sleep(POLL_S)
 
 

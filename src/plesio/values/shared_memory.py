@@ -99,9 +99,8 @@ class Shares:
                     f"there is no room for a value of {size >> 20} MiB in {self.folder}: {error.strerror}; free some "
                     "space there, or delete the futures of results that you no longer need"
                 ) from error
-            raise UserError(
-                f"cannot write shared memory to {self.folder}: {error}; check that you own this folder"
-            ) from error
+            advice = "repair its disk" if error.errno in (errno.EROFS, errno.EIO) else "check that you own this folder"
+            raise UserError(f"cannot write shared memory to {self.folder}: {error}; {advice}") from error
 
     def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
         """Return parts of a segment. Only `bytes` objects are copies; for the others, and for errors, see `open`."""

@@ -19,6 +19,7 @@ import pytest
 import torch
 
 from plesio.errors import CannotSend, SegmentGone, UserError, ValueRefused
+from plesio.pool.address import disk_problem
 from plesio.values import Ref, Shares, decode, encode, encode_call, refs, segments
 from plesio.values import shared_memory as module
 
@@ -206,6 +207,17 @@ def test_with_a_full_disk_a_value_is_refused_and_no_file_remains(
     with pytest.raises(CannotSend, match="No space left on device"):
         encode(full(5, 3), shares)
     assert (names(shares), shares.used_bytes()) == before
+
+
+def test_a_read_only_disk_is_named(shares: Shares, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> int:
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    monkeypatch.setattr(os, "pwrite", refuse)
+    with pytest.raises(UserError, match="Read-only file system; repair its disk"):
+        encode(full(5, 3), shares)
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, *[10**9] * 6, os.ST_RDONLY, 255)))
+    assert "is read-only" in disk_problem(tmp_path)
 
 
 def test_the_error_names_an_unusable_folder(tmp_path: Path) -> None:
