@@ -488,8 +488,8 @@ def test_a_waiting_client_gets_its_result_after_the_coordinator_was_killed(
 def test_a_coordinator_that_ends_by_itself_leaves_the_pools_socket_to_the_next_one(
     here: Path, client: Client, up: Command
 ) -> None:
-    ended = coordinator(here / "runs" / "pool", up)
-    os.kill(ended, STOP_SIGNAL)
+    assert client.submit(abs, -1).result(WAIT_S) == 1  # so the coordinator has installed its handler
+    os.kill(coordinator(here / "runs" / "pool", up), STOP_SIGNAL)
     up.says("the coordinator ended (exit code 0) and restarts")
     assert (here / "runs" / "pool" / "socket").exists()
     assert client.submit(abs, -1).result(WAIT_S) == 1

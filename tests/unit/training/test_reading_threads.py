@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 
 from plesio.errors import UserError, WireError
 from tests.unit.training.test_prepared_loader import BATCH, SAMPLES, Dealer, Learner, numbers
+from tests.unit.training.test_split_loader import restored_constructors  # noqa: F401
 
 
 def in_background(batches: Iterable[Any], depth: int) -> Iterator[Any]:
