@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import itertools
 import os
 import shutil
 import signal
@@ -311,6 +312,21 @@ def test_followers_go_on_after_a_cleaner_has_deleted_their_files(
             reach(weights, number)
     assert torch.equal(flat(models[0]), flat(models[1])) and torch.equal(models[2][0].weight, source[0].weight)
     wait_for(lambda: not all_weights[0].trouble and len(run.server.channels) == 1, "one follower downloads")
+
+
+def test_a_new_follower_waits_on_if_the_weights_vanish_just_after_it_has_seen_them(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def head(self: shared.SharedWeights, name: str) -> bytes:
+        found = real(self, name)
+        is_own = found and name == "newest" and threading.current_thread() is own
+        return b"" if is_own and next(reads) == 2 else found
+
+    real, own, reads = shared.SharedWeights.head, threading.current_thread(), itertools.count(1)
+    run = start(source := nn.Linear(4, 4))
+    monkeypatch.setattr(shared.SharedWeights, "head", head)
+    run.follow(model := nn.Linear(4, 4))
+    assert torch.equal(flat(model), flat(source))
 
 
 def test_after_a_cleaner_a_committed_update_still_replaces_a_newer_version(start: Start) -> None:

@@ -221,12 +221,16 @@ class Follower:
         if stream == self._source:  # if a cleaner has deleted them, the downloader gets them again
             return self._shared.label(stream) or self._label
 
+        label: m.WeightsLabel | None = None
+
         def is_decided() -> bool:
+            nonlocal label
             self._check()
-            return bool(self._shared.head(stream) or self._shared.head(MISSED))
+            missed, label = self._shared.head(MISSED), self._shared.label(stream)  # the file can vanish again at once
+            return bool(missed or label is not None)
 
         _wait_until(is_decided, self._timeout_s, self._reason)
-        if (label := self._shared.label(stream)) is None:
+        if label is None:
             why = self.trouble or "it has no version yet, or the link is slow"
             raise UserError(f"no weights of {self._run.name} arrived: {why}; check the run, or raise timeout_s")
         return label
