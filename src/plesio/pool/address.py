@@ -213,7 +213,7 @@ def _wait_while(condition: Callable[[], bool], timeout_s: float) -> bool:
 
 
 def disk_problem(folder: Path) -> str:
-    """Return a message if the disk of a pool's folder is full or read-only, otherwise ''. No log can say this."""
+    """Return a message if the disk of a pool's folder is full or read-only, otherwise ''. Such a disk takes no log."""
     with contextlib.suppress(OSError):
         disk = os.statvfs(folder)
         if disk.f_flag & os.ST_RDONLY:

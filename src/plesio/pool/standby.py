@@ -171,7 +171,7 @@ async def _report_disk(folder: Path, say: Callable[[str], None]) -> None:
             if not problem:
                 say(f"the disk of {folder} has room again")
             elif "is read-only;" in problem:
-                say(f"warning: the disk of {folder} is read-only, so large values fail while this host leads; end it")
+                say(f"warning: the disk of {folder} is read-only, so large values fail; end this host if it leads")
             else:
                 effect = "this host can still lead, but it loses its logs, and large values are slower; free some space"
                 say(f"warning: the disk of {folder} is full; {effect}")

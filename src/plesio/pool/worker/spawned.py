@@ -30,7 +30,7 @@ class _ScriptFinder:
 
 
 def begin() -> None:
-    """Call this at a slot's start. Its fork server then ends with it, and new processes get its newest variables."""
+    """Call this at a slot's start. The fork server then ends with the slot, and passes on the current environment."""
     multiprocessing.set_forkserver_preload(["plesio.processes.fork_server", "__main__"])
     _replace_folder()
 
@@ -55,7 +55,7 @@ def end_reused() -> None:
 
 def _announce(folder: str, files: dict[str, str], variables: dict[str, str]) -> _StartFolder:
     """Make the scripts importable in a new process, and give it the environment variables of its task."""
-    if any("multiprocessing.forkserver" in word for word in sys.orig_argv):  # it has those of the slot's first task
+    if any("multiprocessing.forkserver" in word for word in sys.orig_argv):  # a fork server has an old environment
         os.environ.clear()
         os.environ.update(variables)
     _files.update(files)

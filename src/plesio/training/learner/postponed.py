@@ -24,7 +24,8 @@ class PostponedSteps:
     def add(self, mean: list[Tensor | None], step: bytes, own_steps: int) -> None:
         """Keep a step whose optimizer the script has not made yet. `own_steps`: how many steps the script has taken.
 
-        Until then, its weights do not change. Warn after USUAL_STEPS; then raise UserError beyond MOST_STEPS or MOST_BYTES.
+        The weights do not change until the script makes that optimizer.
+        Warn after USUAL_STEPS steps. After that, raise UserError beyond MOST_STEPS or MOST_BYTES.
         """
         if not self.steps:
             self._first = own_steps

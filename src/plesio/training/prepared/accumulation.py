@@ -40,7 +40,7 @@ SKIPS = (
 )
 IN_THREAD = (
     "another thread loops over the prepared DataLoader while the script trains, as `BackgroundGenerator(loader)` does. "
-    "Such a loop exchanges weights, so it could change them in the middle of a step. Loop over the loader directly, and use "
+    "plesio updates the weights in that loop, so they could change during a step. Loop over the loader directly, and use "
     "its `num_workers`; or start the thread in the `__iter__` of a subclass of DataLoader, and prepare that"
 )
 
@@ -64,7 +64,7 @@ class Accumulation:
         self._noted = script.optimizer_steps, script.rejoins  # when `_pending` was counted
         self._warned = self._told_of_skips = False
         self._began_at_once = False  # whether a pass has trained on its first batch, unlike a script that reads ahead
-        self._reader = 0  # the thread that has got the newest batch; 0: the main thread, and it does not read ahead
+        self._reader = 0  # the thread that has got the newest batch; 0 for a main thread that does not read ahead
         self._in_a_row: int | None = 0  # on how many batches the newest pass has trained; None: not on consecutive ones
 
     @property

@@ -102,7 +102,7 @@ class FirstInputs:
         is_outside = not (script.passes or self._late) and script.own_batches == self._first_batches
         if not (script.loads or script.loaders or follows_run):
             _warn_of_unprepared()
-        elif is_outside and (script.between_passes or not follows_run):  # else the loaders may have only held-out data
+        elif is_outside and (script.between_passes or not follows_run):  # an unread loader may have held-out data
             logs.warn(OUTSIDE)
 
     def compare(self) -> None:

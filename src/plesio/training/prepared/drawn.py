@@ -63,7 +63,7 @@ class _Loop:
     def __init__(self, draw: Callable[[], list[DrawnBatch]]) -> None:
         self.draw, self.turn, self.thread = draw, guarded(threading.Lock()), threading.get_ident()
         self.has_ended = self.has_reader = False
-        self.error: BaseException | None = None  # of `draw` in another thread
+        self.error: BaseException | None = None  # what `draw` has raised in the reading thread
 
 
 class Drawn:
@@ -92,7 +92,7 @@ class Drawn:
             else:
                 loop.has_reader = False
         finally:
-            if not sys.is_finalizing():  # then a thread that has got the lock can never release it
+            if not sys.is_finalizing():  # at the interpreter's end, a daemon thread can hold the lock for ever
                 with loop.turn:
                     loop.has_ended = True
         if loop.error is not None:
@@ -115,7 +115,7 @@ class Drawn:
                 except BaseException as error:
                     if threading.get_ident() == loop.thread:
                         raise
-                    loop.error, loop.has_ended = error, True  # if the thread died, the script could wait for ever
+                    loop.error, loop.has_ended = error, True  # `load` raises it; a dead thread would hang the script
                 self.batches.extend(self._unloaded)
             if loop.has_ended or not self._unloaded:
                 raise StopIteration

@@ -128,9 +128,8 @@ class WorkingCopy:
                 thread.join()
         self.files.marker = owners.FOLDER
         if self._used:
-            led = permissions.exists(self.run_dir / journal_copies.EVENTS) and not (
-                self.run_dir / journal_copies.PENDING
-            ).exists()
+            events, pending = self.run_dir / journal_copies.EVENTS, self.run_dir / journal_copies.PENDING
+            led = permissions.exists(events) and not permissions.exists(pending)
             if self.owner is not None and led:
                 owners.check(self.files, self.owner)
                 journal_copies.upload(self.files, self.run_dir, self.owner, None)

@@ -22,7 +22,7 @@ class SamplerCopy(NamedTuple):
     """A sampler, and all objects that were copied with it. Without such objects, it is the user's own sampler.
 
     `failed`: whether the sampler needs a copy, but something in it, such as an open file, cannot be copied.
-    `has_iterator`: whether that is a generator or an object of itertools, which has a position.
+    `has_iterator`: whether the copy has failed because of a generator or an iterator of itertools.
     """
 
     sampler: Any
@@ -50,7 +50,7 @@ def copy_sampler(loader: DataLoader[Any]) -> SamplerCopy:
 
 def _reduce_cycle(cycle: Any) -> tuple[Any, ...]:
     *rest, seen = (x for x in gc.get_referents(cycle) if x is not itertools.cycle)  # `rest`: the source, until it has ended
-    return _cycle_of, (*rest, seen) if rest else ([next(cycle) for _ in seen],)  # a whole turn keeps the position
+    return _cycle_of, (*rest, seen) if rest else ([next(cycle) for _ in seen],)  # one full loop keeps the position
 
 
 def _cycle_of(*parts: Any) -> Iterator[Any]:
