@@ -267,7 +267,7 @@ def test_a_folder_without_a_tokenizer_or_with_missing_weights_is_refused(tmp_pat
         engine_of(str(tmp_path))
     tiny.tokenizer().save_pretrained(tmp_path)
     tiny.model(num_hidden_layers=3, architectures=["LlamaForCausalLM"]).config.save_pretrained(tmp_path)
-    with pytest.raises(UserError, match="lacks the weights model.layers.2"):
+    with pytest.raises(UserError, match="lacks weights that .* needs, such as 'model.layers.2"):
         engine_of(str(tmp_path))
     compiled = {f"_orig_mod.{name}": x.clone() for name, x in tiny.model().state_dict().items()}
     save_file(compiled, tmp_path / "model.safetensors", {"format": "pt"})

@@ -175,7 +175,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         other = f"continue it: `plesio resume {run_dir}`" if (run_dir / SPEC_FILE).exists() else REMOVE
         raise UserError(f"{run_dir} exists already; choose another --name, or {other}{live}")
     if options.rewind and not store and (options.url or spec.ranks > 1):
-        raise UserError("--rewind needs a run without --ranks, and with --dir it needs --store; omit --rewind")
+        raise UserError("--rewind does not work with --ranks, nor at a URL without --store; omit --rewind")
     if resume and not options.url:
         _check_resumable(run_dir, bool(store))
     scripts.check(spec.script)

@@ -237,8 +237,8 @@ def read_weights(
     if missing := sorted(name for name in report["missing_keys"] if needs_pooler or "pooler" not in name):
         mend = "serve your own class"
         if prefix := next((name.partition(".")[0] for name in report["unexpected_keys"] if name.startswith(WRAPPERS)), ""):
-            mend = f"its names begin with '{prefix}.', so save the model inside of that wrapper: `model.{prefix}`"
-        raise UserError(f"{settings.model} lacks the weights {missing[0]} of {type(model).__name__}; {mend}")
+            mend = f"the stored names begin with '{prefix}.', so save the model inside of that wrapper: `model.{prefix}`"
+        raise UserError(f"{settings.model} lacks weights that {type(model).__name__} needs, such as {missing[0]!r}; {mend}")
     if head := sorted(name for name in report["unexpected_keys"] if name.startswith(HEADS) and not needs_pooler):
         mend = 'correct "architectures" in its config.json, or serve your own class'
         raise UserError(f"{settings.model} has the weights {head[0]}, which {type(model).__name__} would ignore; {mend}")

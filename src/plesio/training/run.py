@@ -63,7 +63,7 @@ class Learner:
 
     @property
     def version(self) -> int:
-        """How many merged rounds the model contains. With `sync`, a round is a step, so begin a resumed loop there."""
+        """How many merged rounds the model contains. With `sync`, a resumed loop can start its step count at this number."""
         return self._run.version
 
 

@@ -193,7 +193,10 @@ class PrepareVersion(WireMessage, frozen=True):
 
 
 class Ping(WireMessage, frozen=True):
-    """Rank to rank: answer, to show that you are alive. `leaves`: my process ends now. `stops`: end the group's scripts."""
+    """Asks another rank to show that it is alive.
+
+    `leaves`: the sender's process ends now. `stops`: the sender asks to end the group's scripts.
+    """
 
     leaves: bool = False
     stops: bool = False

@@ -34,7 +34,7 @@ Mark = tuple[float, float] | None  # the norm and the sum of a gradient; None: t
 
 @dataclass
 class Clipped:
-    """Parameters that the script has clipped together, by index. `stepped`: those whose optimizer has stepped since."""
+    """The indices of parameters whose gradients were clipped together. `stepped`: those that have been updated since."""
 
     clips: list[Clip] = field(default_factory=list)
     before: dict[int, Tensor | None] = field(default_factory=dict)  # the gradients before the first call, on the CPU

@@ -43,8 +43,8 @@ NOT_PREPARED = (
 OUTSIDE = (
     "the script trains outside of a loop over a prepared DataLoader, for example with batches or features that it has kept "
     f"in a list. plesio cannot divide these, so the learners {TOO_LONG}. Put the data into a DataLoader, give that to "
-    "run.prepare(...), and train in a loop over it. Ignore this warning if each learner has its own data, or if only "
-    "the first steps do this"
+    "run.prepare(...), and train in a loop over it. Ignore this warning if each learner has its own data, or draws "
+    "random batches, or if only a few steps do this"
 )
 REBUILT = (
     "the script trains with a new DataLoader for the data of a prepared one, as Opacus's BatchMemoryManager does. plesio "
@@ -64,6 +64,8 @@ class ScriptLoop(Protocol):
 
     @property
     def counts_steps(self) -> bool: ...
+    @property
+    def ignores_steps(self) -> bool: ...
 
 
 class FirstInputs:
@@ -78,6 +80,13 @@ class FirstInputs:
         self._checksum = 0  # of the step under way
         self._checksums: list[int] = []
         self._first_batches = 0  # how many prepared batches the script had got at its first step
+        self._read_at: int | None = None  # the same number when it last read a loader; None: it has got a batch since
+        self._steps_outside, self._has_warned = 0, False  # the steps since that reading
+
+    def note_reading(self, script: ScriptLoop) -> None:
+        """Note that the script may get batches that plesio does not divide. It could keep them, and train with them."""
+        if self._read_at != script.own_batches:
+            self._read_at, self._steps_outside = script.own_batches, 0
 
     def add(self, inputs: Any) -> None:
         """Note the arguments of a forward pass."""
@@ -89,6 +98,7 @@ class FirstInputs:
 
     def end_step(self, script: ScriptLoop) -> None:
         """Keep the checksum of this step's inputs. After INPUT_STEPS steps, warn if the learners do not divide the data."""
+        self._check_kept(script)
         if self._active:
             self._checksums.append(self._checksum)
             self._checksum, self._active = 0, len(self._checksums) < INPUT_STEPS
@@ -103,6 +113,20 @@ class FirstInputs:
         if not (script.loads or script.loaders or follows_run):
             _warn_of_unprepared()
         elif is_outside and (script.between_passes or not follows_run):  # an unread loader may have held-out data
+            self._warn_of_outside()
+
+    def _check_kept(self, script: ScriptLoop) -> None:
+        """Warn if the script has read a prepared loader, and now trains without getting batches. Any phase can do that."""
+        if self._read_at != script.own_batches or script.ignores_steps:
+            self._read_at = None
+        elif not self._index and self._learners > 1:
+            self._steps_outside += 1
+            if self._steps_outside >= INPUT_STEPS:
+                self._warn_of_outside()
+
+    def _warn_of_outside(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
             logs.warn(OUTSIDE)
 
     def compare(self) -> None:

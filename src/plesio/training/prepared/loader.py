@@ -269,6 +269,7 @@ class PreparedLoader(LoaderProxy):
         return ENDED
 
     def _any_pass(self) -> Generator[Any, None, str | None]:
+        self._script.first_inputs.note_reading(self._script)
         if not torch.is_grad_enabled():
             self._divided = False
             yield from self._loader
@@ -315,6 +316,7 @@ class PreparedLoader(LoaderProxy):
                 if not self.trains and self._script.activity == before:
                     self._read_in = lengths.asking_frame().f_code
                     self._warnings.after_reading()
+                    self._script.first_inputs.note_reading(self._script)
             finally:
                 if self._script.activity != before:
                     self._has_trained, self._read_in = True, None

@@ -135,7 +135,7 @@ def without_repeats(loader: DataLoader[Any]) -> DataLoader[Any]:
 
 
 def _only_passes_on(loader: DataLoader[Any]) -> bool:
-    """Return whether the loader's `__iter__` only yields the batches of an iterator that the loader keeps, unchanged."""
+    """Return whether the loader's `__iter__` only passes on unchanged batches from an iterator stored in the loader."""
     code = getattr(type(loader).__iter__, "__code__", None)
     if code is None or any(step.opname.startswith(COMPUTING) for step in dis.get_instructions(code)):
         return False

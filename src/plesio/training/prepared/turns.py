@@ -49,7 +49,7 @@ class TurnLoader(DealtLoader, SplitLoader):
 
     @property
     def last(self) -> bool:
-        """See DealtLoader. A split pass has no such attribute, because its length tells which batch is the last."""
+        """See DealtLoader. Raises AttributeError in a split pass, where the loader's length tells which batch is last."""
         if not (self._deals if self._passing else self._script.main is self):
             raise AttributeError("last")
         return super().last

@@ -18,7 +18,7 @@ TOO_LATE = (
 
 
 class UploadedConfigs:
-    """The configurations of a learner's models. Only uploads contain them, and pushes do not. Owned by the main thread."""
+    """The configurations of a learner's models. It sends them only with its whole state. Owned by the main thread."""
 
     def __init__(self, models: Sequence[Any]) -> None:
         self._models = models
