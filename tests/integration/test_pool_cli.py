@@ -24,7 +24,7 @@ import plesio
 from chaos.processes import in_session, log_file, send_signal
 from chaos.waiting import kept_port, wait_for
 from plesio.cli.cert import make as make_certificates
-from plesio.errors import WireError
+from plesio.errors import UserError, WireError
 from plesio.pool.address import running_pool
 from plesio.pool.client import Client
 from plesio.pool.client.embedded import attach
@@ -509,6 +509,14 @@ def test_a_waiting_client_restarts_a_killed_embedded_pool(tmp_path: Path) -> Non
         assert future.result(WAIT_S) == "x"
 
 
+def test_the_folder_of_a_run_is_refused_and_stays_as_it_is(tmp_path: Path) -> None:
+    for name in ("run.json", "run.lock"):
+        (tmp_path / name).touch()
+    with pytest.raises(UserError, match="is the folder of a training run.*plesio.follow"):
+        plesio.connect(folder=tmp_path)
+    assert sorted(os.listdir(tmp_path)) == ["run.json", "run.lock"]
+
+
 def test_a_folder_with_another_journal_is_refused(tmp_path: Path) -> None:
     folder = tmp_path / "runs" / "pool"
     folder.mkdir(parents=True)
@@ -611,6 +619,8 @@ def test_messages_are_put_and_taken_and_the_log_shows_tasks_and_times(
         refusal = queue("put", "1", "2", str(2**80), "4", code=2)
         assert "message 3: " in refusal and "has the 2 messages before it" in refusal
         assert queue("get", "--count", "0", "--json") == {"messages": [1, 2]}
+        queue("put", "[NaN, Infinity, null]")
+        assert queue("get", "--json") == {"messages": [["NaN", "Infinity", None]]}
         future = client.submit("math:gcd", 12, 18)
         assert future.result(60) == 6
         told = log("--task", future.name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import math
 from typing import Any
 
@@ -63,9 +64,9 @@ def _print(record: dict[str, Any], words: str, as_json: bool) -> None:
 
 
 def plain(value: Any) -> Any:
-    """Return a copy of the value for JSON. Arrays and tensors become lists; other parts that JSON lacks, their repr."""
+    """Return a copy of the value for JSON. Arrays and tensors become lists; NaN and other parts that JSON lacks, texts."""
     try:
-        return msgspec.json.decode(msgspec.json.encode(value, enc_hook=_substitute))
+        return json.loads(json.dumps(msgspec.to_builtins(value, enc_hook=_substitute, str_keys=True)), parse_constant=str)
     except (TypeError, ValueError, RecursionError):
         return repr(value)
 

@@ -17,7 +17,7 @@ from typing import Literal
 import msgspec
 
 from plesio import permissions
-from plesio.errors import StoreError
+from plesio.errors import StoreError, UserError
 from plesio.processes.frozen import stat_fields
 
 ADDRESS = "address.json"  # the file in a pool's folder that contains the pool's address while the pool runs
@@ -120,6 +120,9 @@ def bind_socket(folder: Path) -> socket.socket | None:
 @contextlib.contextmanager
 def folder_lock(folder: Path) -> Iterator[None]:
     """Lock this folder during the `with` block, so that no other process starts a pool in it. Wait if it is locked."""
+    if (folder / "run.json").is_file() and (folder / "run.lock").is_file():
+        mend = "to get its weights, use plesio.follow; for tasks and queues, choose another folder"
+        raise UserError(f"{folder} is the folder of a training run, not of a pool; {mend}")
     path = folder / "lock"
     with permissions.open_lock(path) as lock:
         try:

@@ -37,7 +37,7 @@ from plesio.pool.core.spares import explain_stall
 from plesio.pool.core.tasks import TaskRecord
 from plesio.pool.core.transaction import PoolState, PoolTransaction
 from plesio.pool.protocol import Query, QueryReply, paused_key
-from plesio.pool.task_waits import describe_barrier, explain_deadlock, explain_lock_waits
+from plesio.pool.task_waits import describe_barrier, explain_deadlock, explain_delays, explain_lock_waits
 from plesio.version import VERSION
 
 MAX_ROWS = 200  # an answer contains at most this many tasks, messages or locks
@@ -242,7 +242,7 @@ def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
         return unmet
     of_queues = *_paused(state, int(client)), *_overused(state, int(client))
     standstills = *_standstills(state, int(client)), *_missing_queues(state, int(client))
-    return [*unmet, *of_queues, *explain_lock_waits(state, int(client)), *standstills]
+    return [*unmet, *of_queues, *explain_lock_waits(state, int(client)), *explain_delays(state, int(client)), *standstills]
 
 
 def _standstills(state: PoolState, client: int) -> Iterator[tuple[str, str]]:

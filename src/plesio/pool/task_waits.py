@@ -1,14 +1,18 @@
-"""Finds the tasks that wait for locks, for the programs that wait for these tasks. Pure."""
+"""Explains to a program why its tasks wait: for a lock, an event, a retry or a rate limit. Pure."""
 
 from __future__ import annotations
 
-from plesio.pool.core.lock_table import BARRIER, HELD, admits
+from collections.abc import Iterator
+
+from plesio.core.task_states import TaskState
+from plesio.pool.core.lock_table import BARRIER, EVENT, HELD, admits
 from plesio.pool.core.locks import count_parties
 from plesio.pool.core.options import client_of, name_of
 from plesio.pool.core.transaction import PoolState
 from plesio.pool.core.wait_queues import Owner, Waiter
 
 MAX_NAMED = 5  # a message names at most this many holders
+MAX_READ = 200  # `explain_delays` reads at most this many tasks of a list
 
 
 def _is_stuck(state: PoolState, waiter: Waiter, owner: Owner) -> bool:
@@ -46,7 +50,7 @@ def describe_barrier(state: PoolState, waiter: Waiter) -> str:
 
 
 def explain_lock_waits(state: PoolState, client: int) -> list[tuple[str, str]]:
-    """Return (lock, message) for each lock or barrier that may delay this client's tasks.
+    """Return (lock, message) for each lock, event or barrier that may delay this client's tasks.
 
     The pool does not know for what a task waits. So while one of the client's tasks waits for the pool, all locks count.
     """
@@ -60,6 +64,8 @@ def explain_lock_waits(state: PoolState, client: int) -> list[tuple[str, str]]:
                 f"task {name_of(waiter.task)} waits at {describe_barrier(state, waiter)}; a task that runs again after a "
                 "fault waits there forever if the others have passed already, so give such a wait a timeout"
             )
+        if waiter.kind == EVENT and waiter.task and client_of(waiter.task) == client and lock not in found:
+            found[lock] = f"task {name_of(waiter.task)} waits until a program or a task sets {lock}"
         if not waiter.task or waiter.kind not in HELD or lock in found:
             continue
         holds = list(state.durable.locks.by_key.get(waiter.key, {}).values())
@@ -69,3 +75,25 @@ def explain_lock_waits(state: PoolState, client: int) -> list[tuple[str, str]]:
                 "(host:pid thread); if a holder waits for this task, both wait forever, so release the lock before that wait"
             )
     return list(found.items())
+
+
+def explain_delays(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
+    """Yield a key and a message if a task of this client waits for its retry, or behind a rate limit.
+
+    The client prints a message only if it stays the same for some time, so short waits get none.
+    """
+    tasks = state.durable.tasks
+    for due_s, id in tasks.delayed[:MAX_READ]:
+        task = tasks.records.get(id) if client_of(id) == client else None
+        if task is not None and task.state is TaskState.READY and task.due_s == due_s and task.failures and task.message:
+            show = f"`plesio tasks show {name_of(id)}` gives the error and the remaining time"
+            yield "retry", f"task {name_of(id)} has failed, and waits for retry {task.failures}; {show}"
+            break
+    for ready in tasks.ready_queues.values():
+        if not ready.for_slots or ready.head() is None or (settings := tasks.queues[ready.queue].settings).paused:
+            continue
+        bucket = state.volatile.buckets.get(ready.queue)
+        is_limited = settings.rate_per_s > 0 and bucket is not None and bucket.tokens < 1
+        if is_limited and any(client_of(task.id) == client for task in ready.peek(MAX_READ)):
+            why = f"queue {ready.queue!r} starts at most {settings.rate_per_s:g} per second"
+            yield f"rate {ready.queue}", f"tasks wait, because {why}; `plesio queue set` changes that"

@@ -1,4 +1,4 @@
-"""Tasks that wait because all slots run coroutines or threads."""
+"""Why tasks wait, for example because all slots run coroutines or threads."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import QueueChange
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
-from tests.pool_by_hand import FN, Bench, runs
+from tests.pool_by_hand import ANN, FN, Bench, runs
 
 
 def busy_pool() -> Bench:
@@ -29,8 +29,35 @@ def asked(pool: Bench, seconds: int) -> list[tuple[str, str]]:
     return [(x.slot, batch.fn) for x in effects if isinstance(x, e.RunTasks) for batch in x.batches if not batch.ids]
 
 
-def said(pool: Bench) -> str:
-    return "".join(text for _, text in json.loads(answer(pool.state, Query(1, "unmet"), False).body))
+def said(pool: Bench, client: str = "") -> str:
+    return "".join(text for _, text in json.loads(answer(pool.state, Query(1, "unmet", client), False).body))
+
+
+def test_only_its_client_learns_that_a_task_waits_for_a_retry() -> None:
+    pool = Bench("x")
+    pool.submit(1, retries=1, backoff_s=100.0)
+    pool.submit(2, delay_s=100.0)
+    assert not said(pool, "1")
+    pool.fail("x", 1)
+    assert "task 1-1 has failed, and waits for retry 1" in said(pool, "1") and not said(pool, "2")
+    pool.handle(s.Cancel((pool.task(1).id,)))
+    assert not said(pool, "1")
+
+
+def test_only_its_client_learns_that_a_task_waits_for_a_rate_limit() -> None:
+    pool = Bench("x", "y")
+    pool.handle(s.SetQueue("default", QueueChange(rate_per_s=0.01)))
+    pool.submit(1)
+    assert not said(pool, "1")
+    pool.submit(2)
+    assert "queue 'default' starts at most 0.01 per second" in said(pool, "1") and not said(pool, "2")
+
+
+def test_only_its_client_learns_that_a_task_waits_for_an_event() -> None:
+    pool = Bench("x")
+    pool.submit(1)
+    pool.handle(s.Acquire(ANN, 1, "event", "go", "main", task=pool.task(1).id))
+    assert "task 1-1 waits until a program or a task sets event 'go'" in said(pool, "1") and not said(pool, "2")
 
 
 def test_one_busy_slot_is_asked_once_about_a_new_function_and_a_concurrent_one_then_starts() -> None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
+from types import FrameType
 
 import anyio
 import pytest
@@ -37,6 +39,24 @@ async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(WAIT_S):
         while not condition():
             await asyncio.sleep(0.001)
+
+
+def test_ctrl_c_at_the_end_of_a_locked_block_does_not_stop_the_updates() -> None:
+    def interrupt(frame: FrameType, event: str, _: object) -> None:
+        if event == "call" and frame.f_code.co_name == "__exit__":
+            raise KeyboardInterrupt
+
+    weights = Weights()
+    step = weights.gate.enter(wait=True)
+    try:
+        sys.setprofile(interrupt)
+        weights.gate.leave(step)
+    except KeyboardInterrupt:
+        pass
+    finally:
+        sys.setprofile(None)
+    threading.Thread(target=weights.update, daemon=True).start()
+    asyncio.run(until(lambda: weights.version == 1))
 
 
 def test_a_waiting_update_goes_before_the_next_coroutine() -> None:

@@ -9,6 +9,7 @@ import functools
 import sys
 import threading
 from _thread import RLock  # `threading.RLock` is a slower wrapper
+from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
@@ -251,11 +252,25 @@ class Future(concurrent.futures.Future[Any]):
         self.mark_handled()  # the task that needs this result fails with this task's error
         return Ref(self.id)
 
-    def run_callbacks(self) -> None:
-        # Call the callbacks of this future. A second call of this method does nothing.
-        callbacks, self.callbacks = self.callbacks, ()
-        for callback in callbacks:
-            run_callback(callback, self)
+
+class DueCallbacks(deque[Callable[[], object]]):
+    """The callbacks that a client must still call. If Ctrl-C interrupts one, the next `run` calls the others."""
+
+    def take_from(self, future: Future) -> None:
+        """Add the callbacks of a future that has ended. Hold the owner's lock."""
+        if future.callbacks:
+            calls = [functools.partial(callback, future) for callback in future.callbacks]
+            future.callbacks = ()
+            self.extend(calls)
+
+    def run(self) -> None:
+        """Call the callbacks. Any thread may do this, but it must hold no lock."""
+        while self:
+            try:
+                callback = self.popleft()
+            except IndexError:  # another thread has taken the last one
+                return
+            _run_callback(callback)
 
 
 class _SecondFuture(Future):
@@ -270,11 +285,11 @@ def followed(owner: FutureOwner, id: int, client: int) -> Future:
     return (_SecondFuture if client_of(id) == client else Future)(owner, id)
 
 
-def run_callback(callback: Callable[..., object], *args: object) -> None:
+def _run_callback(callback: Callable[[], object]) -> None:
     """Call a user's function. If it raises an exception, print the exception and continue."""
     outer, _this_thread.in_callback = in_callback(), True
     try:
-        check_ran("a callback", callback(*args))
+        check_ran("a callback", callback())
     except Exception:
         sys.excepthook(*sys.exc_info())
     finally:

@@ -15,7 +15,7 @@ from plesio.errors import PlesioError, QueueFull, TaskFailed, UserError
 from plesio.pool.client import forks, lock_calls, notices
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.error_texts import BLOCKS_LOOP, FULL, SILENT, TOO_MANY
-from plesio.pool.client.future import Future, followed, in_callback, run_callback
+from plesio.pool.client.future import DueCallbacks, Future, followed, in_callback
 from plesio.pool.client.link import Link
 from plesio.pool.client.refusals import UnreadRefusal, UnreadRefusals, describe_group, independent_threads
 from plesio.pool.client.unread_failures import UnreadFailures
@@ -49,6 +49,7 @@ class TaskSubmitter:
         self._lock = guarded(threading.RLock())  # guards `submissions`, `_futures`, `_on_durable` and `_by_task`
         self._futures: dict[int, Future] = {}  # futures of tasks that have not ended, by task id
         self._on_durable: dict[int, Callable[[], object]] = {}  # task id -> the `on_durable` of Client.submit
+        self._due = DueCallbacks()
         self._unflushed: set[int] = set()  # the threads that have submitted something since their last `confirm`
         self._in_slot = context.in_slot()
         self._by_task: dict[int, list[submitted.TaskSubmissions]] = {}  # by id of a task's unconfirmed submission
@@ -64,7 +65,7 @@ class TaskSubmitter:
         """In a forked process, end the unfinished futures with an error. The tasks and the parent's futures go on."""
         mend = "wait for its results before the fork, or submit it in this process"
         self.inherited, self._lock = forks.inherited("this unfinished task or map", mend), guarded(threading.RLock())
-        futures, self._futures = self._futures, {}
+        futures, self._futures, self._due = self._futures, {}, DueCallbacks()
         for future in futures.values():
             future.leave_to_parent(self.inherited)
 
@@ -299,45 +300,43 @@ class TaskSubmitter:
 
     def receive(self, message: Any) -> bool:
         """Handle a message from the pool if it is about submitted tasks or messages. Return whether it was handled."""
-        ended: list[Future] = []  # futures whose callbacks must be called below
-        durable: list[Callable[[], object]] = []
+        is_handled = True
         with self._lock:
             if isinstance(message, e.SendResults):
-                self._succeed(message, ended)
+                self._succeed(message)
             elif isinstance(message, e.SendFailure):
                 if (future := self._futures.get(message.id)) is not None:
                     future.fail(message.kind, message.message, message.exception)
-                    ended.append(self._futures.pop(message.id))
+                    self._forget(future)
             elif isinstance(message, e.DeclineTasks) and message.retry_s > 0 and self._resubmit:
                 self.submissions.postpone(message.first, time.monotonic() + message.retry_s, message.reason != TOO_EARLY)
             elif isinstance(message, e.AcceptTasks | e.DeclineTasks):
-                ended, durable = self._confirmed(message)
+                self._confirm(message)
             elif isinstance(message, e.InviteRetry):
                 self.submissions.retry_now(message.first)
                 self._link.wake()
             else:
-                return False
-        for callback in durable:
-            run_callback(callback)
-        for future in ended:
-            future.run_callbacks()
-        return True
+                is_handled = False
+        self._due.run()
+        return is_handled
 
-    def _succeed(self, message: e.SendResults, with_callbacks: list[Future]) -> None:
+    def _forget(self, ended: Future) -> None:
+        self._due.take_from(ended)
+        del self._futures[ended.id]  # not earlier: after Ctrl-C, the client must ask for the result again
+
+    def _succeed(self, message: e.SendResults) -> None:
         for id, data in zip(message.ids, message.results, strict=True):
             if (future := self._futures.get(id)) is not None:
                 future.succeed(data)
-                del self._futures[id]  # not earlier: after Ctrl-C, the client must ask for the result again
-                if future.callbacks:
-                    with_callbacks.append(future)
+                self._forget(future)
 
-    def _confirmed(self, message: e.AcceptTasks | e.DeclineTasks) -> tuple[list[Future], list[Callable[[], object]]]:
-        """Handle the pool's answer to submissions. Return the futures that end now, and the functions to call.
+    def _confirm(self, message: e.AcceptTasks | e.DeclineTasks) -> None:
+        """Handle the pool's answer to submissions.
 
         The futures of messages and of refused tasks end now. The future of an accepted task waits for the task's result.
         """
         if (group := self.submissions.answered(message.first, message.count)) is None:
-            return [], []
+            return
         if isinstance(message, e.AcceptTasks) and message.differs_from:
             notices.note_other_arguments(group, message.differs_from)
         ends = isinstance(message, e.DeclineTasks) or is_message(group)
@@ -349,14 +348,15 @@ class TaskSubmitter:
                 future.succeed(NONE)
             else:
                 self._end_refused(future, group, message)
-            del self._futures[future.id]
-        flushes = [self._link.flush] if self._consumer.answer_submissions(ids) else []
+            self._forget(future)
+        if self._consumer.answer_submissions(ids):
+            self._due.append(self._link.flush)
         self.submissions.confirm(message.first, message.count)  # not earlier: after Ctrl-C, the client must ask again
         self._large.release(group.args)
         if self._by_task:
             problem = message.reason if isinstance(message, e.DeclineTasks) and not message.retry_s else ""
             self._count_answered(ids, problem if is_message(group) else "")  # a task may handle the refusal of its child
-        return futures, [*flushes, *(self._on_durable.pop(id) for id in ids if id in self._on_durable)]
+        self._due.extend(self._on_durable.pop(id) for id in ids if id in self._on_durable)
 
     def _end_refused(self, future: Future, group: Group, message: e.DeclineTasks) -> None:
         error: PlesioError = TaskFailed("refused", message.reason)
@@ -390,10 +390,9 @@ class TaskSubmitter:
         with self._lock:
             futures, self._futures = [*self._futures.values()], {}
             self._count_answered([*self._by_task], str(error))
-            durable, self._on_durable = [*self._on_durable.values()], {}
             for future in futures:
                 future.end(error)
-        for future in futures:
-            future.run_callbacks()
-        for callback in durable:
-            run_callback(callback)
+                self._due.take_from(future)
+            self._due.extend(self._on_durable.values())
+            self._on_durable = {}
+        self._due.run()

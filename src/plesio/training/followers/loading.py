@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.nn.modules.module import _IncompatibleKeys
 
 from plesio.errors import ModelMismatch, UserError
+from plesio.signal_safe import guarded
 from plesio.training.followers import awaiting
 from plesio.training.tensors import buffers, extra_states
 from plesio.training.tensors.models import (
@@ -200,7 +201,8 @@ class StepGate:
     """Admits either many steps that use a model, or one update. A waiting update goes before new steps."""
 
     def __init__(self) -> None:
-        self._left = threading.Condition()
+        lock = threading.RLock()
+        self._lock, self._left = guarded(lock), threading.Condition(lock)  # Ctrl-C can leave `with` of a Condition held
         self._steps: dict[object, int] = {}  # a step that is under way -> the thread in which it began
         self._tasks: dict[object, asyncio.Task[Any] | None] = {}  # a step that is under way -> the task that must end it
         self._outer: ContextVar[tuple[object, ...]] = ContextVar("steps")  # the steps around the caller, also ended ones
@@ -213,7 +215,7 @@ class StepGate:
         A step within another one never waits. Neither does a thread that has a step under way, which could not end then.
         """
         thread, step = threading.get_ident(), object()
-        with self._left:
+        with self._lock:
             if not (outer := [x for x in self._outer.get(()) if x in self._steps]):
                 if self._closed and not wait:
                     return None
@@ -224,13 +226,13 @@ class StepGate:
 
     def leave(self, step: object) -> None:
         """End a step. Any thread may call this."""
-        with self._left:
+        with self._lock:
             del self._steps[step], self._tasks[step]
             self._left.notify_all()
 
     def check_outside(self) -> None:
         """Raise UserError if a step cannot end before the caller returns."""
-        with self._left:
+        with self._lock:
             if threading.get_ident() in self._steps.values() or awaiting.any_awaits_caller(self._tasks.values()):
                 raise UserError(INSIDE)
 
@@ -249,7 +251,7 @@ class StepGate:
     def update(self, say_s: float, say: Callable[[str], None]) -> Iterator[None]:
         """Wait until no step is under way, and keep steps out. After `say_s`, say why. One thread at a time may call it."""
         try:
-            with self._left:
+            with self._lock:
                 self._closed, say_at_s = True, time.monotonic() + say_s
                 while not self._left.wait_for(lambda: not self._steps, CHECK_S):
                     self.check_outside()
@@ -258,7 +260,7 @@ class StepGate:
                         say(STILL_PINNED)
             yield
         finally:
-            with self._left:
+            with self._lock:
                 self._closed, self.trouble = False, ""
                 self._left.notify_all()
 
