@@ -9,6 +9,7 @@ import inspect
 import operator
 import random
 import sys
+import types
 from collections.abc import Iterable, Iterator, Sequence
 from types import CodeType
 from typing import Any
@@ -122,9 +123,8 @@ def _load_state(state: dict[str, Any], module: Any) -> None:
 
 def training_warning(model: Any) -> str:
     """Return a warning if a layer is in training mode and therefore computes other results; otherwise ''."""
-    if "torch" not in sys.modules:
-        return ""
-    return mode_warning(attributes(model) | inner(model) | _globals(model))
+    used = _globals(model)  # this may import torch
+    return mode_warning(attributes(model) | inner(model) | used) if "torch" in sys.modules else ""
 
 
 def mode_warning(modules: Named) -> str:
@@ -156,7 +156,9 @@ def _is_module(value: Any) -> bool:
 def _parts(model: Any) -> dict[str, Any]:
     if _is_module(model):
         return {"self": model}
-    return {f"self.{name}": part for name, part in getattr(model, "__dict__", {}).copy().items()}  # see `_members`
+    slots = (name for kind in type(model).__mro__ for name, x in vars(kind).items() if inspect.ismemberdescriptor(x))
+    parts = {name: getattr(model, name, None) for name in slots if not name.startswith("__")}
+    return {f"self.{name}": part for name, part in (parts | getattr(model, "__dict__", {}).copy()).items()}  # see `_members`
 
 
 def _members(value: Any) -> Iterable[tuple[Any, Any]]:
@@ -170,7 +172,15 @@ def _globals(model: Any) -> Named:
     methods = (getattr(type(model), name, None) for name in ("batch", "stream", "__call__"))
     functions = [inspect.unwrap(x) for x in (model, *methods) if inspect.isfunction(x)]
     used = ((name, x.__globals__.get(name)) for x in filter(inspect.isfunction, functions) for name in _names(x.__code__))
-    return {name: value for name, value in used if _is_module(value)}
+    return {name: value for name, lazy in used if _is_module(value := imported(lazy))}
+
+
+def imported(value: Any) -> Any:
+    """Return the object behind a global variable. Until its first use, a `lazy import` leaves a placeholder there."""
+    if type(value) is getattr(types, "LazyImportType", None):  # new in Python 3.15
+        with contextlib.suppress(Exception):  # the user's code gets this error, if it needs the object
+            return value.resolve()
+    return value
 
 
 def _names(code: CodeType) -> Iterator[str]:

@@ -115,7 +115,7 @@ def test_a_large_head_is_refused_after_a_complete_request(protocol: Any) -> None
 @both
 @pytest.mark.parametrize("method", [b"POST", b"HEAD"])
 @pytest.mark.parametrize("answered", [False, True])
-def test_a_bad_chunk_of_a_stranger_logs_no_traceback(
+def test_a_bad_chunk_of_a_stranger_gets_one_answer_and_logs_no_traceback(
     protocol: Any, method: bytes, answered: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logging.getLogger("uvicorn.error"), "handlers", [caplog.handler])
@@ -126,7 +126,8 @@ def test_a_bad_chunk_of_a_stranger_logs_no_traceback(
             while answered and not connection.cycle.response_complete:
                 await asyncio.sleep(0.001)
             connection.data_received(b"zz\r\n")
-            assert (await read_all(client)).startswith(b"HTTP/1.1 401" if answered else b"HTTP/1.1 400")
+            answers = await read_all(client)
+            assert answers.startswith(b"HTTP/1.1 401" if answered else b"HTTP/1.1 400") and answers.count(b"HTTP/1.1 ") == 1
 
     asyncio.run(run())
     assert "Traceback" not in caplog.text

@@ -50,7 +50,8 @@ def check_url(url: str) -> None:
 def check_verified(url: str) -> None:
     """Raise UserError if a stranger could pose as the database, unless the user has chosen `sslmode=disable`."""
     options = _options(url)
-    hosts = unquote(options.get("host", re.sub(r"^:\d*$", "", redact(url).split("/")[2]))) or os.environ.get("PGHOST", "")
+    named = unquote(options.get("host", re.sub(r"^:\d*$", "", redact(url).split("/")[2])))
+    hosts = named or os.environ.get("PGHOST", "")
     has_other_host = any(name in options or f"PG{name.upper()}" in os.environ for name in ("hostaddr", "service"))
     is_local = not has_other_host and all(not host or host.startswith("/") for host in hosts.split(","))
     if not is_local and (overriding := options.keys() & {"ssl", "requiressl"}):
@@ -63,7 +64,13 @@ def check_verified(url: str) -> None:
             "add the option sslmode=verify-full to the URL of --store, or sslmode=disable to accept that risk"
         )
     if mode != "disable" and not options.get("requirepeer", os.environ.get("PGREQUIREPEER")):
-        for host in (re.sub(r":\d*$", "", x) for x in hosts.split(",") if x.startswith(("/", "@"))):
+        if has_service and not named:
+            raise UserError(
+                "plesio does not read a service's file, which may name a socket that any user can create; write the host "
+                "into the URL of --store, or add requirepeer=postgres, with the server's system user"
+            )
+        unbracketed = (re.sub(r"^\[(.*)\]$", r"\1", re.sub(r":\d*$", "", x)) for x in hosts.split(","))
+        for host in (x for x in unbracketed if x.startswith(("/", "@"))):
             if host[0] == "@" or permissions.is_public(next(str(x) for x in Path(host, "x").parents if os.path.exists(x))):
                 raise UserError(
                     f"every user of this machine could create the database's socket in {host}, and sslmode does not apply "

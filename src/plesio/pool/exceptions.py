@@ -1,7 +1,7 @@
 """Carries the exception of a task to its client, without pickle.
 
 The client imports nothing that a worker names, and calls no constructor. It looks for the exception's class among the
-modules that it has imported; a program that catches the exception has imported its class.
+modules that it has imported; a program that catches the exception has imported its class, or has declared a `lazy import`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import concurrent.futures
 import contextlib
 import copyreg
 import functools
+import importlib
 import operator
 import os
 import sys
@@ -47,6 +48,12 @@ def class_names(kind: type) -> tuple[str, ...]:
     return tuple(f"{_module_name(base.__module__)}:{base.__qualname__}" for base in kind.__mro__[:-1])
 
 
+def raised_classes(error: BaseException) -> tuple[str, ...]:
+    """Return the names that `retry_for` can match. Like `except*`, it also matches the exceptions within a group."""
+    inner = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return tuple(dict.fromkeys((*class_names(type(error)), *(name for x in inner for name in raised_classes(x)))))
+
+
 def _module_name(name: str) -> str:
     return os.path.basename(modules.import_name(name))
 
@@ -63,7 +70,8 @@ def pack(error: BaseException) -> bytes:
             with contextlib.suppress(CannotSend):
                 if len(data := encode(value)) <= MAX_BYTES:
                     attributes[name] = data
-        return msgspec.msgpack.encode(SentException(class_names(type(error)), str(error)[:MAX_BYTES], attributes))
+        text = str(error)[:MAX_BYTES].encode(errors="backslashreplace").decode()  # a file's name need not be UTF-8
+        return msgspec.msgpack.encode(SentException(class_names(type(error)), text, attributes))
     except Exception:  # the exception's own methods can raise anything; the client still gets the traceback
         return b""
 
@@ -85,6 +93,21 @@ def unpack(kind: str, message: str, data: bytes) -> TaskFailed:
             with contextlib.suppress(TypeError):  # a class may forbid subclasses, or need its own constructor
                 return _rebuild(original, sent, kind, message)
     return TaskFailed(kind, message)
+
+
+def import_lazy(data: bytes) -> bool:
+    """Carry out this program's own `lazy import` statements for the classes of an exception. Return whether it had any."""
+    declared, needed = set(getattr(sys, "lazy_modules", ())), set[str]()  # new in Python 3.15
+    with contextlib.suppress(msgspec.DecodeError):  # the data may be empty or invalid
+        for name in msgspec.msgpack.decode(data, type=SentException).classes if declared else ():
+            module, _, path = name.partition(":")
+            if module not in sys.modules:
+                needed |= {x for x in declared if f"{module}.".startswith(f"{x}.")}
+                needed |= {x.removesuffix(f".{path}") for x in declared if x.endswith(f".{path}")}
+    for module in sorted(needed):
+        with contextlib.suppress(Exception):  # the program's `except` gets this error, if it needs the module
+            importlib.import_module(module)
+    return bool(needed)
 
 
 def reported(error: TaskFailed) -> TaskFailed:

@@ -16,6 +16,7 @@ from typing import Any
 
 from plesio import permissions
 from plesio.errors import UserError
+from plesio.journal import disk_probe
 from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
 from plesio.journal.lease import POLL_S, Candidate, wait_for_store
@@ -31,6 +32,7 @@ JOURNAL = "pool"  # the name of a pool's journal if its URL names none
 TOKEN_NOTE, ID_NOTE = "token", "id"
 STANDBYS_S = 2.0  # how often a leader asks the database for its standbys
 SKEW_S = 10.0  # a host warns if its clock differs more from the clock of the database
+HANGS = "hangs; check its disk"
 
 
 def derived(token: str, purpose: str) -> str:
@@ -112,7 +114,11 @@ async def id_of_journal(journal: Journal[Any, Any]) -> str:
 def candidate_at(folder: Path, host: str, port: int, standby: bool, tls: Tls | None) -> Candidate:
     """Return the candidate of a host that listens at this address. Its name begins with its address."""
     host = own_host(url_of(folder)) if host in ("0.0.0.0", "::") else host
-    return Candidate(f"{host}:{port} ({secrets.token_hex(4)})", standby, obstacle=lambda: why_invalid(tls))
+
+    def obstacle() -> str:
+        return why_invalid(tls) or (f"a write to {folder} {HANGS}" if disk_probe.probe_of(folder).hangs() else "")
+
+    return Candidate(f"{host}:{port} ({secrets.token_hex(4)})", standby, obstacle=obstacle)
 
 
 def join_command(addresses: str, with_tls: bool) -> str:
@@ -183,7 +189,8 @@ async def _report_obstacle(store: Store, own: Candidate, say: Callable[[str], No
     while True:
         if warning := own.obstacle():
             leads = (await store.head()).holder == own.name
-            leading = f"leads the pool, but accepts no new connections: {warning}; or stop it, if it has a standby"
+            effect = "" if warning.endswith(HANGS) else "accepts no new connections: "
+            leading = f"leads the pool, but {effect}{warning}; or stop it, if it has a standby"
             warning = leading if leads else f"cannot take over the pool: {warning}"
         if said != (said := warning) and said:
             say(f"warning: this host {said}")

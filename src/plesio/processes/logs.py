@@ -54,7 +54,7 @@ def open_private(log: Path | str) -> BinaryIO:
 
 def renew_stream(name: str) -> None:
     """Give `sys` a new "stdout" or "stderr". It writes each line at once, so that a killed process loses none."""
-    descriptor, errors = (1, "strict") if name == "stdout" else (2, "backslashreplace")
+    descriptor, errors = (1, "surrogateescape") if name == "stdout" else (2, "backslashreplace")
     raw = _LossyFile(descriptor, "wb", closefd=False)
     stream = io.TextIOWrapper(_LastingBuffer(raw), encoding="utf-8", errors=errors, line_buffering=True)
     raw.name, vars(stream)["mode"] = f"<{name}>", "w"  # as Python's own streams have them

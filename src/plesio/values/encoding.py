@@ -221,6 +221,8 @@ def _refusal(value: Any) -> str:
     for plain in (dict, list, tuple, set, bool, int, float, str, bytes):
         if isinstance(value, plain):
             return f"a {name} would arrive as a plain {plain.__name__}; send {plain.__name__}(value)"
+    if name == "frozendict":
+        return "a frozendict cannot be sent; send dict(value)"
     if isinstance(value, (bytearray, memoryview)):
         return f"a {name} cannot be sent; send bytes(value)"
     if hasattr(value, "__fspath__"):

@@ -19,7 +19,7 @@ from plesio.pool.core import effects as e
 from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.transaction import VolatilePool
-from plesio.pool.exceptions import SentException, class_names, pack, reported, unpack
+from plesio.pool.exceptions import SentException, class_names, pack, raised_classes, reported, unpack
 from plesio.pool.letter_warnings import AGAIN_S, LetterWarnings
 from plesio.pool.worker.functions import describe_error
 from tests.pool_by_hand import ANN, Bench
@@ -48,6 +48,17 @@ def test_a_worker_cannot_make_the_client_import_or_call_anything() -> None:
     sent = SentException(("this:s", "os:abort", "subprocess:Popen", "builtins:KeyError"), "", {})
     assert isinstance(unpack("raised", "", msgspec.msgpack.encode(sent)), KeyError) and "this" not in sys.modules
     assert type(unpack("raised", "", b"nonsense")) is TaskFailed
+
+
+def test_retry_for_sees_the_exceptions_within_a_group() -> None:
+    pool, group = Bench("x"), ExceptionGroup("", [KeyError(), ExceptionGroup("", [ConnectionResetError()])])
+    pool.submit(1, retries=1, retry_for=class_names(ConnectionError)[:1])
+    pool.fail("x", 1, classes=raised_classes(group))
+    assert not pool.task(1).ended
+
+
+def test_an_exception_keeps_its_class_if_its_text_is_not_utf_8() -> None:
+    assert isinstance(unpack("raised", "", pack(ValueError("a\udcff"))), ValueError)
 
 
 def test_an_exception_survives_a_restart_and_a_snapshot() -> None:

@@ -100,6 +100,13 @@ def test_with_tls_a_socket_that_another_user_could_create_is_refused(host: str, 
     check_verified(f"{url}&requirepeer=postgres")
 
 
+@pytest.mark.parametrize("rest", ["/x?service=db&", "[%2Ftmp]:5432/x?"])
+def test_a_socket_is_also_refused_in_a_service_or_in_brackets(rest: str) -> None:
+    with pytest.raises(UserError, match="requirepeer"):
+        check_verified(url := f"postgresql://u@{rest}sslmode=verify-full")
+    check_verified(f"{url}&requirepeer=postgres")
+
+
 @pytest.mark.parametrize("port", ["", ":5432"])
 def test_a_public_socket_is_also_refused_in_pghost(port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tmp_path.chmod(0o1777)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import copy
 import json
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -15,9 +18,10 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from transformers import BertConfig, BertForSequenceClassification, BertModel
 
 from plesio.errors import UserError
-from plesio.torch_modules import copy_version
+from plesio.torch_modules import attributes, copy_version
 from plesio.training.learner.replica import Replica
 from plesio.training.prepared.changes import ModelChanges
+from plesio.training.prepared.kept import KeptObject, KeptState
 from plesio.training.prepared.order import load
 from plesio.training.prepared.restarts import StaleCopies
 from plesio.training.prepared.script import PreparedScript
@@ -151,8 +155,30 @@ def test_a_late_learner_warns_of_a_reference_model_with_the_runs_weights(
             other(torch.ones(2), torch.ones(2))
         if made == "as an average":
             nn.init.normal_(other.bias)
-        copies.check(set())
+        copies.check(lambda _: False)
     assert capsys.readouterr().err.count("reference of DPO") == (made == "after") and not other._forward_pre_hooks
+
+
+@pytest.mark.parametrize("is_registered", [False, True])
+def test_an_average_that_gets_new_tensors_is_stale_only_if_it_is_not_registered(
+    capsys: pytest.CaptureFixture[str], is_registered: bool
+) -> None:
+    model = nn.Bilinear(3, 3, 3)
+    average = copy.deepcopy(model)
+    copies, kept = StaleCopies([model]), KeptState(mock.Mock())
+    kept._objects += [KeptObject(average, Path("unused"), frozenset(), [])] * is_registered
+    for _ in range(10):
+        average.bias.data = average.bias.data + 1
+        copies.check(kept.has)
+    assert ("does not restore" in capsys.readouterr().err) != is_registered
+
+
+def test_a_class_with_slots_shows_its_model() -> None:
+    @dataclass(slots=True)
+    class Scorer:
+        model: nn.Module
+
+    assert attributes(Scorer(model := nn.Linear(1, 1))) == {"self.model": model}
 
 
 @pytest.mark.parametrize("loads", [False, True])

@@ -16,12 +16,14 @@ import pytest
 
 from chaos.waiting import wait_for
 from plesio.errors import Fenced, JournalRewound, UserError
+from plesio.journal import disk_probe
 from plesio.journal.memory import MemoryStore
+from plesio.pool.standby import candidate_at
 from plesio.records import Version
 from plesio.training.core import facts as f
 from plesio.training.core import stimuli as s
 from plesio.training.core.spec import RunSpec
-from plesio.training.failover import checks, disk_probe
+from plesio.training.failover import checks
 from plesio.training.failover.leader import obstacle
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import TAIL_BYTES, StoredLog
@@ -147,13 +149,15 @@ def test_a_standby_warns_if_its_script_has_other_arguments() -> None:
     assert ["gets no arguments here, but the run began with `--epochs 50`" in text for text in said] == [True]
 
 
-def test_a_standby_cannot_take_over_while_its_disk_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("of", ["run", "pool"])
+def test_a_standby_cannot_take_over_while_its_disk_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, of: str) -> None:
+    why = candidate_at(tmp_path, "a", 1, True, None).obstacle if of == "pool" else lambda: obstacle(tmp_path, 1, None)
     thawed = threading.Event()
     monkeypatch.setattr(disk_probe, "HUNG_S", 0.1)
     monkeypatch.setattr(os, "fsync", lambda _: thawed.wait(60))
-    wait_for(lambda: "hangs" in obstacle(tmp_path, 1, None), "the standby notices the hang", 60)
+    wait_for(lambda: "hangs" in why(), "the standby notices the hang", 60)
     thawed.set()
-    wait_for(lambda: not obstacle(tmp_path, 1, None), "the standby can take over again", 60)
+    wait_for(lambda: not why(), "the standby can take over again", 60)
 
 
 @pytest.mark.parametrize(("total", "free", "is_refused"), [(1000, 0, True), (1000, 500, False), (0, 0, False)])

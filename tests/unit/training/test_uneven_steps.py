@@ -136,6 +136,15 @@ def test_a_script_may_make_many_optimizers_only_if_they_never_step() -> None:
         script._after_step(inner, None)
 
 
+def test_a_new_optimizer_in_each_epoch_gets_a_warning_long_before_the_error(capsys: pytest.CaptureFixture[str]) -> None:
+    model, optimizers = parts()
+    script, warned = script_for(model, optimizers[:1]), []
+    for _ in range(6):
+        script._after_step(torch.optim.SGD(model.parameters(), 0.1), None)
+        warned.append("an error at number 17" in capsys.readouterr().err)
+    assert warned == [False, False, False, True, False, False]
+
+
 def test_in_a_run_two_optimizers_can_be_replaced_at_one_step() -> None:
     model, optimizers = parts()
     script = script_for(model, optimizers)

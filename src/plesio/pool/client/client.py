@@ -142,7 +142,7 @@ class Client(AsyncExecutor):
         `timeout_s`: an attempt to run the function fails with TaskFailed after this many seconds; 0: no limit.
         A threaded task keeps running, even during its retry. A coroutine may fail late if it blocks or catches the timeout.
         `retries`: how many more times to run the function if it raises an exception or takes longer than `timeout_s`.
-        `retry_for`: retry only after exceptions of these classes. Include TimeoutError to retry after `timeout_s`, too.
+        `retry_for`: retry only after these classes of exceptions, also within a group. TimeoutError covers `timeout_s`.
         `backoff_s`: the mean pause before the first retry. It doubles each time, up to `max(60, 32 * backoff_s)` seconds.
         `requires`: the worker's resources (tags) that the task uses while it runs, for example {'gpu': 1} or {'gpu': 0.5}.
         `yields_s`: if it is set, tasks of a higher priority may interrupt this task. The function then gets the exception

@@ -71,6 +71,7 @@ class Future(concurrent.futures.Future[Any]):
         self._data: bytes | None = None
         self._value: Any = _MISSING
         self._error: PlesioError | None = None
+        self._failure: tuple[str, str, bytes] | None = None  # the arguments of `fail`, until the program reads the error
 
     def __repr__(self) -> str:
         state = "failed" if self._error is not None else "done" if self.done() else "pending"
@@ -146,6 +147,10 @@ class Future(concurrent.futures.Future[Any]):
 
     def _note_read(self) -> None:
         self.mark_handled()
+        if (failure := self._failure) is not None:  # not in `fail`, because an import must not block the socket
+            if exceptions.import_lazy(failure[2]):
+                self._error = exceptions.unpack(*failure)
+            self._failure = None
         if self._owner.inherited is None:  # after a fork, a lost thread may hold the lock of the refusals
             self._owner.refusals.forget((self.id,))
 
@@ -211,6 +216,7 @@ class Future(concurrent.futures.Future[Any]):
             self._owner.failures.add(self.id, self, fn, kind, message)
             if not self._unread_fn:  # another thread has called `mark_handled` meanwhile
                 self.mark_handled()
+        self._failure = kind, message, exception
         self.end(exceptions.unpack(kind, message, exception))
 
     def end(self, error: PlesioError) -> None:
@@ -232,7 +238,7 @@ class Future(concurrent.futures.Future[Any]):
 
     def drop_result(self) -> None:
         # Frees the memory of a future that only exists so that the pool keeps its task's key.
-        self._data, self._value, self._error = None, _MISSING, PlesioError("the result was dropped")
+        self._data, self._value, self._error, self._failure = None, _MISSING, PlesioError("the result was dropped"), None
 
     def has_waiters(self) -> bool:
         return bool(self.callbacks or self._waiters)

@@ -40,8 +40,8 @@ DIFFERS = (
 )
 REPLACED = (
     "while this task ran, another task has loaded its own module {!r}, from {}; that is an edited file, or another "
-    "program's. Move the import, or the `pickle.load` that causes it, to the top level of the task's file. Or use a "
-    "function that is not async, with run='process'"
+    "program's. Move the import, or the `pickle.load` that causes it, to the top level of the task's file, without `lazy`. "
+    "Or use a function that is not async, with run='process'"
 )
 
 

@@ -315,7 +315,7 @@ class WorkerSlot:
         """Report that a task failed. `kind`: a constant from core/failures.py. `error`: what the task raised."""
         self.current = 0  # from now on, the signal handlers raise no exception: the task has ended
         known, message = self.settings, message[-MESSAGE_LENGTH:].encode(errors="backslashreplace").decode()
-        classes, data = ((), b"") if error is None else (exceptions.class_names(type(error)), exceptions.pack(error))
+        classes, data = ((), b"") if error is None else (exceptions.raised_classes(error), exceptions.pack(error))
         try:
             self.flush()
         finally:  # without a connection, the failure must still be kept for the next one

@@ -32,7 +32,7 @@ def read(name: str, path: str) -> bytes:
         source = Path(path).read_bytes()
     except OSError:
         return b""
-    if module is not None and type(module).__name__ != "_LazyModule":  # a lazy module has not read its file yet
+    if type(module).__name__ != "_LazyModule":  # a lazy module has not read its file yet
         seen[name] = SeenFile(module, path, source, definitions)
     return source
 

@@ -17,6 +17,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from plesio.torch_modules import imported
+
 LOCKS = (type(threading.Lock()), type(threading.RLock()), threading.Semaphore, threading.Condition)
 
 
@@ -48,7 +50,8 @@ def locks_of(model: Any) -> list[Any]:
     """Return the locks among the attributes of a user's object, and among the global variables of its method `stream`."""
     scopes = [getattr(owner, "__dict__", {}) for owner in (model, *type(model).__mro__)]
     scopes.append(getattr(inspect.unwrap(model.stream), "__globals__", {}))
-    return [value for scope in scopes for value in scope.values() if issubclass(type(value), LOCKS)]
+    values = [value for scope in scopes for value in scope.values()]
+    return [value for value in map(imported, values) if issubclass(type(value), LOCKS)]
 
 
 def is_free(lock: Any) -> bool:

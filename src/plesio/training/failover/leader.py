@@ -15,6 +15,7 @@ import msgspec
 
 from plesio.core.shared_facts import Fact
 from plesio.errors import Fenced, UserError
+from plesio.journal import disk_probe
 from plesio.journal.driver import run_until
 from plesio.journal.journal import Journal
 from plesio.journal.store import Store
@@ -22,7 +23,7 @@ from plesio.journal.urls import own_host, url_of
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.core.state import DurableRun
-from plesio.training.failover import disk_probe, restores
+from plesio.training.failover import restores
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import StoredLog
 from plesio.training.followers.access import LOOPBACK

@@ -87,7 +87,6 @@ def check_objects(objects: Sequence[Any]) -> None:
 class KeptState:
     """The objects that a script has given to `run.register_for_checkpointing`. Owned by the main thread.
 
-    `addresses`: where their tensors are in memory.
     `due`: makes the next `update` save the objects sooner than usual, or restore them during a replay.
     It is set when a pass begins, or when a step is ignored.
     """
@@ -95,7 +94,6 @@ class KeptState:
     def __init__(self, script: KeepingScript) -> None:
         self._script = script
         self._objects: list[KeptObject] = []
-        self.addresses: set[int] = set()
         self.due = False
         self.pass_number = 0  # counts the passes over training data
         self._first = False  # whether this learner was the first one at the last call of `follow_role`
@@ -110,15 +108,13 @@ class KeptState:
         for found in (x for x in objects if not self._follows_run(unwrap(x))):
             path = Path(os.environ["PLESIO_RUN_DIR"], "script-state", f"{run}-{len(self._objects)}")
             kept = KeptObject(found, path, self._entries_of_run(found), list(found) if isinstance(found, dict) else [])
-            addresses = {tensor.data_ptr() for tensor in _tensors_in(kept.state())}
-            if addresses & of_models:
+            if any(tensor.data_ptr() in of_models for tensor in _tensors_in(kept.state())):
                 raise UserError(
                     f"the state of this {type(found).__name__} shares weights with a model that you passed to "
                     "run.prepare(...), so restoring it would undo training. If the object keeps a copy, such as a moving "
                     "average, pass only the copy of the model to run.register_for_checkpointing(...). "
                     "If the object also counts steps, keep the count in a dict, and register that dict, too"
                 )
-            self.addresses |= addresses
             self._objects.append(kept)
             self._encode(kept)  # refuse now what a later save would refuse
             kept.originals = dict(_mutable_parts(found))
@@ -129,6 +125,10 @@ class KeptState:
                     f"{steps} steps; the run continues after step {script.engine.arrivals.steps}",
                     file=sys.stderr,
                 )
+
+    def has(self, tensor: Tensor) -> bool:
+        """Return whether this tensor is in an object's state now. An assignment to `.data` changes a tensor's address."""
+        return any(x.data_ptr() == tensor.data_ptr() for kept in self._objects for x in _tensors_in(kept.state()))
 
     def _entries_of_run(self, found: Any) -> frozenset[str]:
         """If this is a module that contains trained weights, return its entries that belong to the run's models."""

@@ -8,6 +8,7 @@ import operator
 import sys
 import time
 from collections import defaultdict, deque
+from collections.abc import Callable
 from functools import partial
 from numbers import Real
 from typing import Any
@@ -100,12 +101,12 @@ class TrainedCopies:
         self._called: dict[nn.Module, nn.Module] = {}  # the copies that the script has called, and their models
         self._steps = 0
 
-    def check(self, kept: set[int]) -> None:
-        """Call this after each step. Warns once. `kept`: see StaleCopies.check."""
+    def check(self, is_kept: Callable[[Tensor], bool]) -> None:
+        """Call this after each step. Warns once. `is_kept`: see StaleCopies.check."""
         self._steps += 1
         if self._steps == 1:
             for found, model in _copies_of(list(self._joined)):
-                if list(found.parameters())[-1].data_ptr() not in kept:
+                if not is_kept(list(found.parameters())[-1]):
                     hook = partial(_note_call, self._called, model)
                     self._hooks.append(nn.Module.register_forward_pre_hook(found, hook))
         elif self._steps == WATCHED_STEPS:
@@ -135,13 +136,13 @@ class StaleCopies:
         self._copies: list[tuple[nn.Module, list[Tensor]]] = [(found, []) for found, _ in _copies_of(models)]
         self._trained = TrainedCopies(models)
 
-    def check(self, kept: set[int]) -> None:
+    def check(self, is_kept: Callable[[Tensor], bool]) -> None:
         """Look at the copies after a step. Warn once if one of them has changed in each of the first steps.
 
-        `kept`: the addresses of the tensors that the script has registered for checkpointing.
+        `is_kept`: returns whether the script has registered a tensor for checkpointing.
         """
-        self._trained.check(kept)
-        self._copies = [x for x in self._copies if list(x[0].parameters())[-1].data_ptr() not in kept]
+        self._trained.check(is_kept)
+        self._copies = [x for x in self._copies if not is_kept(list(x[0].parameters())[-1])]
         for found, values in self._copies:
             values.append(_values(found))
         if self._copies and len(self._copies[0][1]) == WATCHED_STEPS:

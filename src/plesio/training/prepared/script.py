@@ -373,7 +373,7 @@ class PreparedScript:
         if counts:  # not earlier: the next optimizer's backward pass may need the old values
             self._changes.check()
             if not self.resumed:
-                self._copies.check(self.kept.addresses)
+                self._copies.check(self.kept.has)
         if self.own_steps == int(counts) and self.learners > 1 and (counts or self.engine.replica.kind == "replicated"):
             warn_of_queues(self.engine.replica.buffers, self.engine.replica.base_buffers)  # before the first merge
         early = self._further.may_follow(self._stepped, self.passes > 0) and not self._hooked.searching

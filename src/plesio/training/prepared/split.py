@@ -42,8 +42,8 @@ OTHER_STREAM = (
     "shuffle with a generator such as `random.Random(epoch)`. Ignore this warning if the records themselves are random"
 )
 ESTIMATED = (
-    "some steps use only another loader, so this restarted learner can only estimate its position in a stream. It may "
-    f"skip or repeat batches, and its script may {TOO_EARLY}. To prevent that, use all streams in each step"
+    "some steps use only another loader, so this restarted learner can only estimate its position in the data. It may "
+    f"skip or repeat batches, and its script may {TOO_EARLY}. To prevent that, use all loaders in each step"
 )
 IGNORES_EPOCHS = (
     "`--epochs` does not end this run, because the run cannot count the epochs of a stream. Let the script end the "

@@ -20,9 +20,15 @@ from plesio.training.prepared.schedules import parameters_of
 
 LONGEST_ITERATION = 16  # with more optimizer steps than this on one batch, assume that the script trains on it repeatedly
 MOST_OPTIMIZERS = 16  # see NewOptimizers
+USUAL_OPTIMIZERS = 3  # plesio warns of the limit if more new optimizers than this have stepped
 ROUNDED = (
     "{} learners share {} batch(es) in an epoch, so `len(loader)` is rounded up to {}. If your schedule's length comes from "
     "that, the learning rate has ended at {:.0%} of the schedule. Compute the length and make the scheduler before `prepare`"
+)
+MANY_OPTIMIZERS = (
+    "the script keeps making new optimizers for the same model, and the run will end with an error at number "
+    f"{MOST_OPTIMIZERS + 1}. If it makes one in each epoch, make only one before the loop, and change its learning rate: "
+    "`optimizer.param_groups[0]['lr'] = ...`. Ignore this warning if the training only has a few phases"
 )
 UNEVEN = (
     "between two reads of `run.step`, the script has stepped one optimizer once, and another one several times. Without a "
@@ -115,7 +121,7 @@ class NewOptimizers:
         self.count = 0
         self.waiting: list[Optimizer] = []
         self._unused: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._any_stepped = False
+        self._any_stepped, self._stepped_count = False, 0
 
     def add(self, optimizer: Optimizer) -> None:
         """Record that the script has made an optimizer. Ignore the optimizer if it does not train the run's models."""
@@ -130,6 +136,9 @@ class NewOptimizers:
         is_new = optimizer in self._unused
         self._unused.discard(optimizer)
         self._any_stepped |= optimizer not in self._prepared
+        self._stepped_count += is_new
+        if is_new and self._stepped_count == USUAL_OPTIMIZERS + 1:
+            logs.warn(MANY_OPTIMIZERS)
         self._check()
         return is_new and any(parameters_of(optimizer) & parameters_of(earlier) for earlier in stepped)
 

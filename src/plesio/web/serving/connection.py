@@ -20,6 +20,7 @@ class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
 
     _head_bytes = 0  # received since the last end of a head or of a part of a body
     _reason = "this is not a valid HTTP request"
+    _in_body = False  # whether the parser is within the body of `self.cycle`
     _unanswered: tuple[RequestResponseCycle, ...] = ()
 
     def data_received(self, data: bytes | memoryview) -> None:
@@ -58,6 +59,7 @@ class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
             self._stop_parser(self._reason)
         if not self.parser.should_upgrade():
             super().on_headers_complete()
+            self._in_body = True
             self._unanswered = (*(x for x in self._unanswered if not x.response_complete), self.cycle)
 
     def on_body(self, body: bytes) -> None:
@@ -66,6 +68,7 @@ class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         if not self.parser.should_upgrade():
+            self._in_body = False
             super().on_message_complete()
 
     def _parse(self, data: bytes | memoryview) -> bytes:
@@ -93,6 +96,8 @@ class FastHttpProtocol(IdleTimeout, HttpToolsProtocol):
     def _refuse(self, reason: str) -> None:
         if any(not cycle.response_complete and not cycle.more_body for cycle in self._unanswered):
             self.transport.abort()  # the client would take the error for the answer to an earlier request
+        elif self._in_body and self.cycle.response_started:
+            self.transport.close()  # a proxy could take a second answer for that of its next request
         else:
             self.send_400_response(reason)
 

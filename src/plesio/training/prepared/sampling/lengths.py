@@ -43,7 +43,7 @@ PLANS = re.compile(r"backward|^step$|optim|sched|LR|^_?train(?!$|ing$)|_train$|^
 NO_GRADIENTS = frozenset({"no_grad", "inference_mode"})
 VARIABLES = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")
 LOOP_ENDS = ("JUMP", "END_FOR", "POP_ITER")
-COMPREHENSION_ENDS = ("LIST_APPEND", "MAP_ADD", "SET_ADD")
+COMPREHENSION_ENDS = ("LIST_APPEND", "MAP_ADD", "SET_ADD", "LIST_EXTEND", "DICT_UPDATE", "SET_UPDATE")
 
 
 class ReadingWarnings:
