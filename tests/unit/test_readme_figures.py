@@ -10,9 +10,11 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "benchmarks/results"
-README = " ".join((ROOT / "README.md").read_text().split())
+README, MEASUREMENTS = (" ".join((ROOT / x).read_text().split()) for x in ("README.md", "docs/reference/measurements.md"))
 
 
 def load(pattern: str) -> list[Any]:
@@ -35,7 +37,7 @@ def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     speed = percent_range([run["killed"]["tokens_of_twin"] for run in runs])
     loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
     assert len(runs) == 23
-    assert f"In our first 23 runs, plesio kept {speed} of its speed, and its loss was {loss} higher" in README
+    assert f"In our first 23 runs, plesio kept {speed} of its tokens, and its loss was {loss} higher" in README
     assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
     assert f"In {sum(run['ddp']['loss_of_twin'] < 1 for run in runs)} of them, its loss was even lower than" in README
@@ -47,50 +49,54 @@ def repeated(method: str, mbps: float) -> list[float]:
     return [seconds(method, mbps, x.stem)[0] for x in files if len(json.loads(x.read_text())["cells"]) == 12]
 
 
-def cell(method: str, mbps: float) -> str:
-    times = repeated(method, mbps)
-    assert f"the same {len(times)} repetitions" in README
+def checked(method: str, mbps: float) -> list[float]:
+    """Return the seconds in each repetition of README's table. These came after the repetitions of `repeated`."""
+    cells = [cell for file in load("readme_check/table*.json") for cell in file["cells"]]
+    found = [x["reached"] for x in cells if (x["method"], x["mbps"]) == (method, mbps)]
+    return [x["seconds"] if x else math.inf for x in found]
+
+
+def cell(times: list[float]) -> str:
     middle, least, most = ("> 70" if x > 70.5 else f"{x:.0f}" for x in (median(times), min(times), max(times)))
     return middle if least == most else f"{middle} ({least} to {most})"
 
 
-def test_the_table_has_the_median_and_the_range_of_the_same_repetitions() -> None:
+@pytest.mark.parametrize(("page", "times"), [(README, checked), (MEASUREMENTS, repeated)], ids=["README", "first table"])
+def test_a_table_has_the_median_and_the_range_of_the_same_repetitions(page: str, times: Any) -> None:
     for row in (
-        [cell("default", mbps) for mbps in (100, 20, 5, 0)],
-        [cell(f"ddp:powersgd{rank}-fp16", mbps) for rank, mbps in ((16, 100), (8, 20), (4, 5))],
-        [cell("script:averaging30", mbps) for mbps in (100, 20, 5)],
-        [cell("script:alone", 0)] * 4,
-        [cell("ddp", 0)],
+        [("default", mbps) for mbps in (100, 20, 5, 0)],
+        [(f"ddp:powersgd{rank}-fp16", mbps) for rank, mbps in ((16, 100), (8, 20), (4, 5))],
+        [("script:averaging30", mbps) for mbps in (100, 20, 5)],
+        [("script:alone", 0)] * 4,
+        [("ddp", 0)],
     ):
-        assert f"| {' | '.join(row)} |" in README
-    for peer, words in ((("ddp:powersgd16-fp16", 100), "PowerSGD won"), (("script:alone", 0), "it won")):
-        assert f"{words} {sum(map(operator.lt, repeated(*peer), repeated('default', 100)))} of the 20" in README
-    assert median(repeated("default", 5)) > median(repeated("script:alone", 0))
-    assert "At 5 Mbit/s, **plesio is usually slower than one machine alone**" in README
-    tuned = seconds("script:averaging75", 5)
+        assert f"| {' | '.join(cell(times(*key)) for key in row)} |" in page
+        assert all(f"the same {len(times(*key))} repetitions" in page for key in row)
+
+
+def wins(times: Any, peer: tuple[str, float], mbps: float) -> int:
+    """Return in how many repetitions a peer was faster than plesio."""
+    return sum(map(operator.lt, times(*peer), times("default", mbps)))
+
+
+def test_the_comparisons_below_the_table_count_all_repetitions() -> None:
+    fast, slow, alone = ("ddp:powersgd16-fp16", 100), ("ddp:powersgd8-fp16", 20), ("script:alone", 0)
+    assert f"won {wins(checked, fast, 100)} of the 23 times at 100 Mbit/s, and {wins(checked, slow, 20)} times at" in README
+    assert f"plesio is usually slower than one machine alone:** it lost {wins(checked, alone, 5)} of the 23" in README
+    tuned, earlier = seconds("script:averaging75", 5), median(repeated("default", 100))
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
-
-
-def test_the_later_repetitions_are_summed_up() -> None:
-    tables = [{(x["method"], x["mbps"]): x["reached"] for x in file["cells"]} for file in load("readme_check/table*.json")]
-    own, peer, alone = (
-        [table[key]["seconds"] for table in tables]
-        for key in (("default", 100), ("ddp:powersgd16-fp16", 100), ("script:alone", 0))
-    )
-    assert f"benchmark {len(own)} more times. At 100 Mbit/s, the medians were {median(own):.0f} s for plesio, " in README
-    assert f"{median(peer):.0f} s for PowerSGD and {median(alone):.0f} s for one machine alone" in README
-    assert f"PowerSGD beat plesio in {sum(map(operator.lt, peer, own))} of them" in README
-    assert "One machine alone never beat plesio" in README and not any(map(operator.lt, alone, own))
-    in_time = [x for table in tables if (x := table["script:averaging30", 5]) and x["seconds"] <= 70]
-    assert f"the averaging script finished within 70 s in {len(in_time)} of them" in README
-    own, peer, slowest = (
-        [table[key]["seconds"] for table in tables] for key in (("default", 20), ("ddp:powersgd8-fp16", 20), ("default", 5))
-    )
-    assert f"plesio's median was {median(own):.0f} s, and PowerSGD won {sum(map(operator.lt, peer, own))} of them" in README
-    assert f"At 5 Mbit/s, plesio's median was {median(slowest):.0f} s" in README
+    assert f"its median at 100 Mbit/s was {earlier:.0f} s, and PowerSGD won {wins(repeated, fast, 100)} times" in README
+    assert f"One machine alone won {wins(repeated, alone, 100)} times" in README
     own, peer = ([file["cells"][i]["reached"]["seconds"] for file in load("readme_check/longer*.json")] for i in (0, 1))
-    assert f"all {len(own)} later runs, with medians of {median(peer):.0f} s against plesio's {median(own):.0f} s" in README
+    assert f"a median of {median(peer):.0f} s, and plesio {median(own):.0f} s. It won all {len(own)} runs" in README
     assert all(map(operator.lt, peer, own))
+
+
+def test_the_later_runs_with_kills_are_summed_up() -> None:
+    runs = [file["kills"] for file in load("readme_check/churn*.json")]
+    own, peer = (100 * median(run[name]["tokens_of_twin"] for run in runs) for name in ("killed", "ddp"))
+    assert f"In {len(runs)} later runs, the medians were {own:.0f} % for plesio and {peer:.0f} % for DDP" in README
+    assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
 
 
 def test_the_longer_run_has_the_medians_of_all_files_without_powersgds_handicap() -> None:
@@ -98,7 +104,7 @@ def test_the_longer_run_has_the_medians_of_all_files_without_powersgds_handicap(
     files = [path.stem for path in RESULTS.glob("links_text*/longer*.json") if path.stem.partition("_")[2] not in older]
     peer, own = ([x for file in files for x in seconds(name, 20, file, 2.2)] for name in ("ddp:powersgd8-fp16", "default"))
     assert len(peer) == len(own) == 11 and max(peer) < min(own)
-    assert f"a median of {median(peer):.0f} s, and plesio {median(own):.0f} s. These are the first eleven runs" in README
+    assert f"a median of {median(peer):.0f} s, and plesio {median(own):.0f} s. These are the first eleven" in MEASUREMENTS
 
 
 def test_the_cost_at_equal_tokens_is_the_mean_of_the_newer_runs() -> None:
