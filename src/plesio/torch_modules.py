@@ -156,8 +156,11 @@ def _is_module(value: Any) -> bool:
 def _parts(model: Any) -> dict[str, Any]:
     if _is_module(model):
         return {"self": model}
-    slots = (name for kind in type(model).__mro__ for name, x in vars(kind).items() if inspect.ismemberdescriptor(x))
-    parts = {name: getattr(model, name, None) for name in slots if not name.startswith("__")}
+    parts = {}
+    for name, slot in (item for kind in type(model).__mro__ for item in vars(kind).items()):
+        if inspect.ismemberdescriptor(slot) and not name.startswith("__"):
+            with contextlib.suppress(AttributeError, TypeError):  # an empty slot; `getattr` would call `__getattr__`
+                parts[name] = slot.__get__(model)
     return {f"self.{name}": part for name, part in (parts | getattr(model, "__dict__", {}).copy()).items()}  # see `_members`
 
 
@@ -181,6 +184,19 @@ def imported(value: Any) -> Any:
         with contextlib.suppress(Exception):  # the user's code gets this error, if it needs the object
             return value.resolve()
     return value
+
+
+def names_used(model: Any, scope: dict[str, Any]) -> set[str]:
+    """Return the names in an object's methods, and in the functions that they call. `scope`: their global variables."""
+    pending, found = [x for kind in type(model).__mro__ for x in vars(kind).values()], set[str]()
+    while pending:
+        value = pending.pop()
+        function = inspect.unwrap(value) if type(value) in (types.FunctionType, staticmethod, classmethod) else None
+        if inspect.isfunction(function) and function.__globals__ is scope:
+            new = set(_names(function.__code__)) - found
+            found |= new
+            pending += map(scope.get, new)
+    return found
 
 
 def _names(code: CodeType) -> Iterator[str]:

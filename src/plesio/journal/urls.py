@@ -64,7 +64,7 @@ def check_verified(url: str) -> None:
             "add the option sslmode=verify-full to the URL of --store, or sslmode=disable to accept that risk"
         )
     if mode != "disable" and not options.get("requirepeer", os.environ.get("PGREQUIREPEER")):
-        if has_service and not named:
+        if has_service and not (named or options.get("hostaddr")):
             raise UserError(
                 "plesio does not read a service's file, which may name a socket that any user can create; write the host "
                 "into the URL of --store, or add requirepeer=postgres, with the server's system user"

@@ -95,8 +95,8 @@ def unpack(kind: str, message: str, data: bytes) -> TaskFailed:
     return TaskFailed(kind, message)
 
 
-def import_lazy(data: bytes) -> bool:
-    """Carry out this program's own `lazy import` statements for the classes of an exception. Return whether it had any."""
+def import_lazy(data: bytes) -> None:
+    """Carry out this program's own `lazy import` statements for the classes of an exception."""
     declared, needed = set(getattr(sys, "lazy_modules", ())), set[str]()  # new in Python 3.15
     with contextlib.suppress(msgspec.DecodeError):  # the data may be empty or invalid
         for name in msgspec.msgpack.decode(data, type=SentException).classes if declared else ():
@@ -107,7 +107,6 @@ def import_lazy(data: bytes) -> bool:
     for module in sorted(needed):
         with contextlib.suppress(Exception):  # the program's `except` gets this error, if it needs the module
             importlib.import_module(module)
-    return bool(needed)
 
 
 def reported(error: TaskFailed) -> TaskFailed:

@@ -173,7 +173,7 @@ async def _report_standbys(store: Store, own: Candidate, say: Callable[[str], No
 async def _report_disk(folder: Path, say: Callable[[str], None]) -> None:
     problem = ""
     while True:
-        if problem != (problem := disk_problem(folder)):
+        if problem != (problem := await asyncio.to_thread(disk_problem, folder)):  # a hung mount blocks this call
             if not problem:
                 say(f"the disk of {folder} has room again")
             elif "is read-only;" in problem:

@@ -6,10 +6,12 @@ import contextlib
 import itertools
 import sys
 from functools import partial
+from unittest import mock
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from plesio.pool.client.future import DueCallbacks, Future
 from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.client_submissions import GROUP, ClientSubmissions, Group, is_message
 from plesio.pool.core.effects import ConfirmSettled, DeliverMessages
@@ -194,3 +196,16 @@ def test_ctrl_c_at_any_point_loses_no_other_task_and_shifts_no_number() -> None:
         if next(events) <= point:
             break
     assert point > 20
+
+
+def test_a_second_thread_does_not_take_the_later_callbacks_of_a_future() -> None:
+    due, future, ran = DueCallbacks(), Future(mock.Mock(), 1), list[str]()
+
+    def first(_: Future) -> None:
+        due.run()  # as the thread that downloads large results may do now
+        ran.append("first")
+
+    future.callbacks = first, lambda _: ran.append("second")
+    due.take_from(future)
+    due.run()
+    assert ran == ["first", "second"]

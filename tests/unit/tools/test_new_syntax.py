@@ -12,24 +12,30 @@ pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="this syntax 
 
 CATCHES = """
 import plesio
+from concurrent.futures import wait
 {}
 def fail():
     from shop.errors import Quota
     raise Quota
 if __name__ == "__main__":
     with plesio.connect(workers=1) as client:
-        try:
-            client.submit(fail).result(100)
-        except {}:
-            print("caught")
+        futures = [client.submit(fail) for _ in range(2)]
+        wait(futures, 100)
+        for future in futures:
+            try:
+                future.result(0)
+            except {}:
+                print("caught")
 """
 STREAMS = """
 from plesio.serving.engines.isolation import locks_of
 lazy from shared import LOCK
-lazy import not_installed
+lazy import not_installed, this
+def lock():
+    return LOCK if True else not_installed
 class Model:
     def stream(self, record):
-        with LOCK:
+        with lock():
             yield record
 print(locks_of(Model()) == [LOCK])
 """
@@ -62,10 +68,10 @@ def output_of(folder: Path, files: dict[str, str]) -> str:
     ("line", "name"),
     [("import shop", "shop.Quota"), ("from shop.errors import Quota", "Quota"), ("from api import Quota", "Quota")],
 )
-def test_a_tasks_first_exception_has_its_class(tmp_path: Path, line: str, name: str) -> None:
+def test_the_first_exceptions_of_tasks_have_their_class(tmp_path: Path, line: str, name: str) -> None:
     files = dict.fromkeys(("shop/__init__.py", "api.py"), "from shop.errors import Quota")
     files |= {"shop/errors.py": "class Quota(Exception): pass", "main.py": CATCHES.format(f"lazy {line}", name)}
-    assert output_of(tmp_path, files) == "caught\n"
+    assert output_of(tmp_path, files) == "caught\n" * 2
 
 
 def test_a_replica_sees_the_lock_of_a_stream(tmp_path: Path) -> None:

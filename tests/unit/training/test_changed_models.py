@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -177,6 +177,10 @@ def test_a_class_with_slots_shows_its_model() -> None:
     @dataclass(slots=True)
     class Scorer:
         model: nn.Module
+        cache: object = field(init=False)
+
+        def __getattr__(self, name: str) -> object:
+            raise AttributeError(name) if name.startswith("__") else KeyError(name)
 
     assert attributes(Scorer(model := nn.Linear(1, 1))) == {"self.model": model}
 

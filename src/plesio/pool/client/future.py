@@ -148,8 +148,9 @@ class Future(concurrent.futures.Future[Any]):
     def _note_read(self) -> None:
         self.mark_handled()
         if (failure := self._failure) is not None:  # not in `fail`, because an import must not block the socket
-            if exceptions.import_lazy(failure[2]):
-                self._error = exceptions.unpack(*failure)
+            exceptions.import_lazy(failure[2])
+            if type(error := exceptions.unpack(*failure)) is not type(self._error):  # its class was imported meanwhile
+                self._error = error
             self._failure = None
         if self._owner.inherited is None:  # after a fork, a lost thread may hold the lock of the refusals
             self._owner.refusals.forget((self.id,))
@@ -259,24 +260,32 @@ class Future(concurrent.futures.Future[Any]):
         return Ref(self.id)
 
 
-class DueCallbacks(deque[Callable[[], object]]):
-    """The callbacks that a client must still call. If Ctrl-C interrupts one, the next `run` calls the others."""
+class DueCallbacks(deque[deque[Callable[[], object]]]):
+    """The callbacks that a client must still call. If Ctrl-C interrupts one, the next `run` calls the others.
+
+    One thread calls all callbacks of an entry, in order. So those of one future never overlap.
+    """
 
     def take_from(self, future: Future) -> None:
         """Add the callbacks of a future that has ended. Hold the owner's lock."""
         if future.callbacks:
-            calls = [functools.partial(callback, future) for callback in future.callbacks]
+            calls = deque[Callable[[], object]](functools.partial(callback, future) for callback in future.callbacks)
             future.callbacks = ()
-            self.extend(calls)
+            self.append(calls)
 
     def run(self) -> None:
         """Call the callbacks. Any thread may do this, but it must hold no lock."""
         while self:
             try:
-                callback = self.popleft()
-            except IndexError:  # another thread has taken the last one
+                calls = self.popleft()
+            except IndexError:  # another thread has taken the last entry
                 return
-            _run_callback(callback)
+            try:
+                while calls:
+                    _run_callback(calls.popleft())
+            except BaseException:
+                self.appendleft(calls)
+                raise
 
 
 class _SecondFuture(Future):

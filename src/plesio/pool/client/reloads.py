@@ -36,6 +36,7 @@ class _ReloadFinder:
 
 def _before_cell(*_: object) -> None:
     sources.seen.pop("__main__", None)  # `%run` executes an edited script in its former module
+    sources.forget_unimported()
     if "IPython.extensions.autoreload" in sys.modules:  # it replaces the code of functions without `importlib.reload`
         _forget_all()
 

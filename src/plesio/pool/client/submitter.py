@@ -349,14 +349,13 @@ class TaskSubmitter:
             else:
                 self._end_refused(future, group, message)
             self._forget(future)
-        if self._consumer.answer_submissions(ids):
-            self._due.append(self._link.flush)
+        flushes = [self._link.flush] if self._consumer.answer_submissions(ids) else []
         self.submissions.confirm(message.first, message.count)  # not earlier: after Ctrl-C, the client must ask again
         self._large.release(group.args)
         if self._by_task:
             problem = message.reason if isinstance(message, e.DeclineTasks) and not message.retry_s else ""
             self._count_answered(ids, problem if is_message(group) else "")  # a task may handle the refusal of its child
-        self._due.extend(self._on_durable.pop(id) for id in ids if id in self._on_durable)
+        self._due.appendleft(deque([*flushes, *(self._on_durable.pop(id) for id in ids if id in self._on_durable)]))
 
     def _end_refused(self, future: Future, group: Group, message: e.DeclineTasks) -> None:
         error: PlesioError = TaskFailed("refused", message.reason)
@@ -393,6 +392,6 @@ class TaskSubmitter:
             for future in futures:
                 future.end(error)
                 self._due.take_from(future)
-            self._due.extend(self._on_durable.values())
+            self._due.append(deque(self._on_durable.values()))
             self._on_durable = {}
         self._due.run()

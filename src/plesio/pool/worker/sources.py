@@ -28,6 +28,8 @@ def read(name: str, path: str) -> bytes:
         replaced = [key for key, value in definitions.items() if known.definitions.setdefault(key, value) is not value]
         if not replaced:  # otherwise the module was executed again, as by a debugger's restart
             return known.source
+    if known is not None and known.module is not None:
+        forget_unimported()
     try:
         source = Path(path).read_bytes()
     except OSError:
@@ -35,6 +37,12 @@ def read(name: str, path: str) -> bytes:
     if type(module).__name__ != "_LazyModule":  # a lazy module has not read its file yet
         seen[name] = SeenFile(module, path, source, definitions)
     return source
+
+
+def forget_unimported() -> None:
+    """Forget the files that only tasks import. Call this when the program executes one of its modules again."""
+    for name in [name for name, file in seen.copy().items() if file.module is None]:
+        seen.pop(name, None)
 
 
 def _definitions(module: object, name: str, path: str) -> dict[str, object]:

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from plesio.torch_modules import imported
+from plesio.torch_modules import imported, names_used
 
 LOCKS = (type(threading.Lock()), type(threading.RLock()), threading.Semaphore, threading.Condition)
 
@@ -49,9 +49,9 @@ class StreamThread:
 def locks_of(model: Any) -> list[Any]:
     """Return the locks among the attributes of a user's object, and among the global variables of its method `stream`."""
     scopes = [getattr(owner, "__dict__", {}) for owner in (model, *type(model).__mro__)]
-    scopes.append(getattr(inspect.unwrap(model.stream), "__globals__", {}))
-    values = [value for scope in scopes for value in scope.values()]
-    return [value for value in map(imported, values) if issubclass(type(value), LOCKS)]
+    used = names_used(model, of_file := getattr(inspect.unwrap(model.stream), "__globals__", {}))
+    scopes.append({name: imported(value) if name in used else value for name, value in of_file.copy().items()})
+    return [value for scope in scopes for value in scope.values() if issubclass(type(value), LOCKS)]
 
 
 def is_free(lock: Any) -> bool:
