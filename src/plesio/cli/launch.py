@@ -175,7 +175,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
         other = f"continue it: `plesio resume {run_dir}`" if (run_dir / SPEC_FILE).exists() else REMOVE
         raise UserError(f"{run_dir} exists already; choose another --name, or {other}{live}")
     if options.rewind and not store and (options.url or spec.ranks > 1):
-        raise UserError("--rewind does not work with --ranks, nor at a URL without --store; omit --rewind")
+        raise UserError("without --store, --rewind works neither with --ranks nor for a run at a URL; omit --rewind")
     if resume and not options.url:
         _check_resumable(run_dir, bool(store))
     scripts.check(spec.script)

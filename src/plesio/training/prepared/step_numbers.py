@@ -26,7 +26,7 @@ ROUNDED = (
     "that, the learning rate has ended at {:.0%} of the schedule. Compute the length and make the scheduler before `prepare`"
 )
 MANY_OPTIMIZERS = (
-    "the script keeps making new optimizers for the same model, and the run will end with an error at number "
+    "the script keeps making new optimizers for the same model, and the run would end with an error at number "
     f"{MOST_OPTIMIZERS + 1}. If it makes one in each epoch, make only one before the loop, and change its learning rate: "
     "`optimizer.param_groups[0]['lr'] = ...`. Ignore this warning if the training only has a few phases"
 )
