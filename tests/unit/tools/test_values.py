@@ -64,6 +64,8 @@ Pair = collections.namedtuple("Pair", "a b")
 def test_a_value_comes_back_unchanged(value: Any) -> None:
     back = decode(encode(value))
     assert back == value
+    if isinstance(value, set | frozenset):  # equal sets can have different orders, depending on the hash seed
+        back, value = ((type(x), sorted(map(repr, x))) for x in (back, value))
     assert repr(back) == repr(value), "types, signs and digits too"
 
 
