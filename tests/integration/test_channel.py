@@ -350,7 +350,7 @@ def test_a_peer_with_another_protocol_version_learns_what_to_do(monkeypatch: pyt
             assert answer["ok"] is False and "install the same version of plesio" in answer["error"]
             writer.close()
             monkeypatch.setattr(greeting, "Greeting", lambda v, *rest: {"v": v + 1})
-            with pytest.raises(ProtocolRefused, match="protocol version 7, but the server supports only 6"):
+            with pytest.raises(ProtocolRefused, match="protocol version 8, but the server supports only 7"):
                 await it.client()
             assert it.channels == []
 

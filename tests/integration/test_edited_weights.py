@@ -95,7 +95,7 @@ def test_a_script_that_prunes_between_epochs_is_warned_of_local_steps(tmp_path: 
 @pytest.mark.parametrize("case", ["pruned", "random"])
 def test_learners_that_reset_their_models_differently_are_warned(tmp_path: Path, case: str) -> None:
     _, said = train_from_start(tmp_path, "sync", 2, case)
-    assert ("between two epochs, and not alike" in said) == (case == "random")
+    assert ("between two epochs, and the change differs" in said) == (case == "random")
 
 
 @pytest.mark.parametrize("epochs", [1, 3])

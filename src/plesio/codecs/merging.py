@@ -27,7 +27,7 @@ ALIGNED = 64  # the number of values in a piece is a multiple of this, so that t
 def merged(
     packets: Sequence[Packet], weights: Sequence[float], into: Tensor | None = None
 ) -> Iterator[tuple[int, Tensor]]:
-    """Compute the sum of weight * decode(packet). Yields (the index of a piece's first value, the piece: (k,)) in order.
+    """Yield the sum of weight * decode(packet) in consecutive 1-D pieces, as (start index, piece).
 
     Packets are added in the given order. into: memory for the whole sum, (numel,) of `sums_dtype`. Without `into`, the
     next piece overwrites the memory of the previous one. Raises CodecError, before the first piece, if the shapes of

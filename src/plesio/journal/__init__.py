@@ -1,1 +1,4 @@
-"""The durable state of a coordinator: stores keep bytes, `journal` turns them into facts and state, `driver` runs a core."""
+"""A coordinator's durable state.
+
+Stores keep bytes, and journal.py turns them into facts and state. driver.py runs the coordinator's decisions.
+"""

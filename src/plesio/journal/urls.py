@@ -156,7 +156,7 @@ class JournalWatch:
         self._lost = False
 
     def is_lost(self) -> bool:
-        """Return whether the file that an earlier call found was missing or empty in any call since then."""
+        """Return whether the file is lost: one call found it, and a later call found it missing or empty."""
         for path in self._paths:
             try:
                 if path.stat().st_size:

@@ -23,7 +23,7 @@ import msgspec
 from msgspec.msgpack import Ext
 
 from plesio.errors import CannotSend
-from plesio.values import arrays, datetimes, layout
+from plesio.values import arrays, checksums, datetimes, layout
 from plesio.values.layout import THRESHOLD_BYTES, Ref, SegmentStore
 
 INLINE_BYTES = 4096  # larger buffers are appended after the encoded value, so that they are copied only once
@@ -160,7 +160,8 @@ def _assemble(body: bytes, extras: _Extras, shares: SegmentStore | None) -> byte
         if not shared:
             pieces += (buffer, bytes(padding))
     segment = shares.put([memoryview(buffer) for buffer in buffers]) if shares is not None and shared else ""
-    head = _pack(layout.EncodedHead(layout.VERSION, ids, segment, tuple(places), tuple(as_bytes), body_is_buffer))
+    checksum = checksums.of(buffers) if segment else None
+    head = _pack(layout.EncodedHead(layout.VERSION, ids, segment, tuple(places), tuple(as_bytes), body_is_buffer, checksum))
     start = layout.PREFIX.size + len(head) + len(body)
     return b"".join(
         (layout.PREFIX.pack(layout.ESCAPE, len(head), len(body)), head, body, bytes(-start % layout.ALIGNMENT), *pieces)

@@ -83,6 +83,7 @@ class EncodedHead(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid
     buffers: tuple[BufferPlace, ...]
     as_bytes: tuple[int, ...] = ()  # indexes of the buffers that are `bytes` objects
     body_is_buffer: bool = False  # whether the body is large, and is therefore the last buffer
+    checksum: int | None = None  # of the buffers in the segment
 
     def shared_parts(self) -> list[SegmentPart]:
         """Return the buffers that are in the segment."""
@@ -111,7 +112,7 @@ def split(data: memoryview) -> tuple[EncodedHead, memoryview, memoryview]:
     body_start = PREFIX.size + head_bytes
     end = body_start + body_bytes
     if end > len(data):
-        raise ValueRefused(f"an encoded value of {end} bytes was cut off at byte {len(data)}")
+        raise ValueRefused(f"an encoded value of at least {end} bytes was cut off at byte {len(data)}")
     head = _read_head(data[PREFIX.size : body_start])
     if head.version != VERSION:
         raise ValueRefused(

@@ -9,7 +9,7 @@ the kernel releases the lock when these processes end.
 
 When no process maps a dropped segment any more, its file is reused for a new segment of the same size. Allocating the
 pages of a new file would take twice as long as copying the data. A segment needs no temporary name, because no other
-process knows its random name before it is complete. Contents are not verified: only this user can write to the folder.
+process knows its random name before it is complete. Readers verify the contents; see checksums.py.
 """
 
 from __future__ import annotations
@@ -53,6 +53,10 @@ def memory_file(name: str) -> int:
     descriptor, path = tempfile.mkstemp(prefix=name)
     os.unlink(path)
     return descriptor
+
+
+class FileMapping(mmap.mmap):
+    """The private mapping of a segment's file. Until a page is written, the system can read it from the file again."""
 
 
 class Shares:
@@ -199,7 +203,7 @@ class Shares:
 
     @contextlib.contextmanager
     def _locked_counter(self) -> Iterator[_ByteCounter]:
-        """Lock the folder, so that no other process adds or deletes files. Yield the counter of the files' bytes."""
+        """Lock the folder against other writers, and yield the counter of its bytes. After LOCK_S, go on unlocked."""
         path = self.folder / "ledger"
         try:
             descriptor = os.open(path, os.O_RDWR | _OPEN)
@@ -332,7 +336,7 @@ def _locked(path: Path, flags: int) -> int:
 
 
 def _mapped(descriptor: int) -> memoryview:
-    return memoryview(mmap.mmap(descriptor, 0, access=mmap.ACCESS_COPY))  # the mapping keeps the file's lock
+    return memoryview(FileMapping(descriptor, 0, access=mmap.ACCESS_COPY))  # the mapping keeps the file's lock
 
 
 def read_parts(descriptor: int, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:

@@ -19,8 +19,8 @@ import msgspec
 
 from plesio.errors import ProtocolRefused, TlsRefused, TokenRefused, WireError
 
-PROTOCOL_VERSION = 6
-OLDEST_VERSION = 6  # the oldest protocol version that is still supported
+PROTOCOL_VERSION = 7
+OLDEST_VERSION = 7  # the oldest protocol version that is still supported
 KINDS = ("control", "bulk", "beat")  # kinds of channels: for messages, for tensors, for heartbeats
 FOLLOWER = "follower"  # this role probes an address to learn whether it is a pool's, and does not search a list
 PROBE = "probe"  # the kind of a handshake that only asks for the epoch; it opens no channel, so relaying it gains nothing

@@ -20,6 +20,7 @@ import torch
 
 from plesio.errors import CannotSend, SegmentGone, UserError, ValueRefused
 from plesio.pool.address import disk_problem
+from plesio.processes.forked import resident_bytes
 from plesio.values import Ref, Shares, decode, encode, encode_call, refs, segments
 from plesio.values import shared_memory as module
 
@@ -85,6 +86,26 @@ def test_large_buffers_go_to_one_segment_and_the_message_is_small(shares: Shares
     assert back["t"].equal(value["t"]) and back["f"].flags.f_contiguous and np.array_equal(back["f"], value["f"])
     with pytest.raises(ValueRefused, match="use a client of that pool"):
         decode(data)
+
+
+@pytest.mark.parametrize(
+    "value", [full(2), bytes(2 * MB), "x" * 2 * MB, [bytes(MB), full(40)]], ids=["array", "bytes", "text", "list"]
+)
+def test_a_changed_byte_in_a_segment_is_refused(shares: Shares, value: Any) -> None:
+    data = encode(value, shares)
+    with (shares.folder / segments(data)[0]).open("r+b") as file:
+        file.seek(35 * MB if isinstance(value, list) else MB)
+        file.write(b"y")
+    for _ in range(2):
+        with pytest.raises(ValueRefused, match="does not match its checksum"):
+            decode(data, shares)
+
+
+def test_the_checksum_leaves_a_mapped_array_out_of_the_readers_memory(shares: Shares) -> None:
+    data = encode(full(64), shares)
+    before = resident_bytes(os.getpid())
+    array = decode(data, shares)
+    assert resident_bytes(os.getpid()) - before < 32 * MB and array[0] == array[-1] == 1
 
 
 def test_a_call_with_a_segment_still_names_its_refs(shares: Shares) -> None:

@@ -1,4 +1,4 @@
-"""Admits new rollouts only if the trainer will use them within `max_staleness` versions. Pure."""
+"""Admits new rollouts only if the trainer will use them within `max_staleness` versions. Does no I/O."""
 
 from __future__ import annotations
 

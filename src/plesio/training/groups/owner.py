@@ -205,7 +205,7 @@ class FragmentServer:
                     ) from error
                 if isinstance(error.__cause__, AccessRefused) and not told:
                     told = True
-                    logs.warn(f"{error}; trying again, in case the run returns")
+                    logs.warn(f"{error}; trying again, in case the run comes back")
             for channel in list(self.links):  # another process may get this fragment now
                 channel.abort()
             await asyncio.sleep(RETRY_S)

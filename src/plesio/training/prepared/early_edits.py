@@ -17,7 +17,7 @@ from plesio.training.tensors.optimizers import export_state, load_state
 
 LATE_VERSIONS = 3  # a change takes up to two versions to reach the run, and a step can make one more after a roll-back
 DIFFERENT = (
-    "the script has changed {!r} between run.prepare(...) and its first step, and not alike in all learners. So "
+    "the script has changed {!r} between run.prepare(...) and its first step, and the change differs between learners. So "
     f"{MODELS_DIFFER}, and the training gets worse. Initialize the model before `prepare`. If a layer initializes "
     "itself from its first batch, as ActNorm does, call the model on a batch before `prepare`. An embedding with "
     "`max_norm` also changes its weights; limit their norms after each step instead"
@@ -32,7 +32,7 @@ BETWEEN_EPOCHS = (
     "use `--strategy sync`, or start a new run for each stage"
 )
 NOT_ALIKE = (
-    "the script has changed {!r} between two epochs, and not alike in all learners. So "
+    "the script has changed {!r} between two epochs, and the change differs between learners. So "
     f"{MODELS_DIFFER}, and the training gets worse. If the change is random, make it in `with torch.random.fork_rng():`, "
     "after `torch.manual_seed(epoch)`. If it depends on data, give each learner the same data. Then start a new run"
 )

@@ -43,7 +43,7 @@ def locate(folder: str, runs: Path, name: str | None = None, new: bool = False) 
     if other or (url.startswith("file://") and Path(url.removeprefix("file://")).resolve() == run_dir.resolve()):
         raise UserError(
             f"cannot keep a working copy of {url} in {run_dir}, because that folder "
-            f"{'belongs to another run or holds other files' if other else 'is the original'}; "
+            f"{'belongs to another run or holds other files' if other else 'is the one that the URL names'}; "
             "choose another folder with --runs"
         )
     return run_dir, url

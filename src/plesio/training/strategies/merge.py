@@ -13,7 +13,7 @@ def weights(rule: Merge, contributions: Sequence[Contribution], ages: Sequence[i
     """Return one factor for each push. The merged value is the sum of factor * decoded push.
 
     For deltas, `training.core.rounds._factors` scales these factors down afterwards: if only some learners have pushed, and
-    in the first round of a run with an adaptive outer optimizer and without synchronous rounds.
+    in each fragment's first round, if the run has an adaptive outer optimizer and no synchronous rounds.
 
     These rules give each learner a weight, and then scale the learners' weights so that their sum is 1:
     - 'mean': the same weight for all learners.
