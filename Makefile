@@ -1,4 +1,4 @@
-.PHONY: setup demo docs release test test-latest test-oldest test-stalled test-slow test-more test-network test-engines test-gpu bench-gpu fuzz chaos pool-chaos lock-chaos everything acceptance lint bench soak clean
+.PHONY: setup demo docs release test test-next-python test-latest test-oldest test-stalled test-slow test-more test-network test-engines test-gpu bench-gpu fuzz chaos pool-chaos lock-chaos everything acceptance lint bench soak clean
 PYTHON ?= python$(shell cat .python-version)
 BIN = .venv/bin
 
@@ -43,10 +43,21 @@ lint: setup
 	$(BIN)/lint-imports
 
 # tests run side by side, so torch's idle threads must sleep; by default, they keep a core busy
-test test-latest test-oldest test-stalled test-slow test-more test-engines: export OMP_WAIT_POLICY = PASSIVE
+test test-next-python test-latest test-oldest test-stalled test-slow test-more test-engines: export OMP_WAIT_POLICY = PASSIVE
 
 test: lint
 	$(BIN)/pytest -m "not slow and not gpu and not network and not engines" -n 4 --dist worksteal -rf --durations 12
+
+# users have Python 3.15, but .venv has 3.14; see docs/decisions/0038-python-3-14.md
+.venv-next/ready: pyproject.toml constraints.txt
+	python3.15 -m venv --clear .venv-next
+	.venv-next/bin/pip install -q --no-compile -c constraints.txt -e . pytest pytest-timeout pytest-xdist
+	$(call checkout,.venv-next)
+	touch .venv-next/ready
+
+test-next-python: .venv-next/ready
+	env -u PYTHONDONTWRITEBYTECODE .venv-next/bin/pytest -n 2 -rf tests/unit/tools/test_new_syntax.py \
+	  "tests/integration/test_docs.py::test_a_reader_can_follow_the_page[README.md]"
 
 # with the newest releases of everything, as users without constraints.txt have them
 test-latest:

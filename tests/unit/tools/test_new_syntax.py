@@ -85,3 +85,8 @@ def test_a_map_warns_of_a_model_in_training_mode(tmp_path: Path) -> None:
 
 def test_a_comprehension_that_unpacks_does_not_hide_the_loop_that_evaluates(tmp_path: Path) -> None:
     assert output_of(tmp_path, {"main.py": UNPACKS}) == "True\n"
+
+
+def test_a_frozendict_is_refused_with_the_mend(tmp_path: Path) -> None:
+    program = "from plesio.values import encode\ntry: encode([frozendict()])\nexcept Exception as error: print(error)"
+    assert "[0]: a frozendict cannot be sent; send dict(value)" in output_of(tmp_path, {"main.py": program})
