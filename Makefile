@@ -51,12 +51,12 @@ test: lint
 # users have Python 3.15, but .venv has 3.14; see docs/decisions/0038-python-3-14.md
 .venv-next/ready: pyproject.toml constraints.txt
 	python3.15 -m venv --clear .venv-next
-	.venv-next/bin/pip install -q --no-compile -c constraints.txt -e . pytest pytest-timeout pytest-xdist
+	.venv-next/bin/pip install -q --no-compile -c constraints.txt -e . pytest pytest-timeout pytest-xdist pydantic
 	$(call checkout,.venv-next)
 	touch .venv-next/ready
 
 test-next-python: .venv-next/ready
-	env -u PYTHONDONTWRITEBYTECODE .venv-next/bin/pytest -n 2 -rf tests/unit/tools/test_new_syntax.py \
+	env -u PYTHONDONTWRITEBYTECODE .venv-next/bin/pytest -n 2 -rf tests/unit/tools/test_new_syntax.py tests/unit/pool/test_exceptions.py \
 	  "tests/integration/test_docs.py::test_a_reader_can_follow_the_page[README.md]"
 
 # with the newest releases of everything, as users without constraints.txt have them

@@ -148,6 +148,11 @@ def _unpickle(kind: str, message: str, data: bytes, own: dict[str, Any]) -> Task
     return error
 
 
+def _is_harmless_name(error: Exception, name: object) -> bool:
+    """To print a ModuleNotFoundError with the name 'a.b', Python 3.15 imports `a`. It fails if a name is not a text."""
+    return isinstance(name, str) and not (isinstance(error, ModuleNotFoundError) and "." in name)
+
+
 def _rebuild(original: type, sent: SentException, kind: str, message: str) -> TaskFailed:
     base: Any = _combined(original)
     while base.__module__ != "builtins" or issubclass(base, TaskFailed):
@@ -157,7 +162,9 @@ def _rebuild(original: type, sent: SentException, kind: str, message: str) -> Ta
     vars(error).update(kind=kind, message=message, __text__=sent.text, __reported__=TaskFailed(kind, message))
     for name, data in sent.attributes.items():
         if name in BUILT_IN and hasattr(base, name):
-            getattr(base, name).__set__(error, decode(data))
+            value = decode(data)
+            if name != "name" or _is_harmless_name(error, value):
+                getattr(base, name).__set__(error, value)
         elif not name.startswith("__") and not callable(getattr(original, name, None)):
             vars(error)[name] = decode(data)
     vars(error).setdefault("__notes__", [])  # without it, `add_note` would call a `__getattr__` such as that of HTTPError

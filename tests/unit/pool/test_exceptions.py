@@ -22,6 +22,7 @@ from plesio.pool.core.transaction import VolatilePool
 from plesio.pool.exceptions import SentException, class_names, pack, raised_classes, reported, unpack
 from plesio.pool.letter_warnings import AGAIN_S, LetterWarnings
 from plesio.pool.worker.functions import describe_error
+from plesio.values import encode
 from tests.pool_by_hand import ANN, Bench
 
 ERRORS = [
@@ -48,6 +49,16 @@ def test_a_worker_cannot_make_the_client_import_or_call_anything() -> None:
     sent = SentException(("this:s", "os:abort", "subprocess:Popen", "builtins:KeyError"), "", {})
     assert isinstance(unpack("raised", "", msgspec.msgpack.encode(sent)), KeyError) and "this" not in sys.modules
     assert type(unpack("raised", "", b"nonsense")) is TaskFailed
+
+
+@pytest.mark.parametrize("kind", ["ModuleNotFoundError", "ImportError", "AttributeError", "NameError"])
+@pytest.mark.parametrize("name", ["this.x", "missing.x", "this", ["this"]], ids=str)
+def test_printing_a_workers_exception_imports_nothing(kind: str, name: object) -> None:
+    attributes = {"name": encode(name), "name_from": encode("x"), "obj": encode([]), "_metadata": encode((1, 1, None))}
+    error = unpack("raised", "", msgspec.msgpack.encode(SentException((f"builtins:{kind}",), "", attributes)))
+    assert kind in "".join(traceback.format_exception(error)) and "this" not in sys.modules
+    is_kept = name == "this" or (isinstance(name, str) and kind != "ModuleNotFoundError")
+    assert getattr(error, "name", "") == (name if is_kept else None)
 
 
 def test_retry_for_sees_the_exceptions_within_a_group() -> None:
