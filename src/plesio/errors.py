@@ -73,6 +73,10 @@ class ValueRefused(WireError):
     """The received bytes cannot be decoded to a value; install the same version of plesio everywhere."""
 
 
+class SegmentDamaged(ValueRefused):
+    """A large value does not match its checksum; compute the value again."""
+
+
 class SegmentGone(ValueRefused):
     """The shared memory that holds a part of the value was deleted; compute the value again."""
 

@@ -180,3 +180,23 @@ def test_a_client_connects_again_while_many_threads_wait_with_short_timeouts(tmp
                 threading.Thread(target=poll, args=(future,), daemon=True).start()
         with pool(tmp_path, address):
             assert future.result(WAIT_S) == 6
+
+
+def test_an_ack_for_a_deleted_journal_leaves_a_new_message_with_the_same_name(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    with contextlib.ExitStack() as stack:
+        with pool(tmp_path, address) as client:
+            queue = stack.enter_context(plesio.connect(address, token_file=str(tmp_path / "token"))).queue("q")
+            client.queue("q").put("old").result(WAIT_S)
+            old = queue.get(WAIT_S)
+        shutil.rmtree(tmp_path / "pool")
+        with pool(tmp_path, address) as client:
+            client.queue("q").put("new").result(WAIT_S)
+            new = queue.get(WAIT_S)
+            assert old is not None and new is not None
+            old.id = new.id  # the ids are equal if the clients have connected in the same order
+            old.ack(wait=True)
+            new.nack()
+            new.wait_settled(WAIT_S)
+            assert queue.drain() == ["new"]
+            stack.close()

@@ -16,7 +16,7 @@ import pytest
 
 from chaos.waiting import wait_for
 from plesio.cli import cert
-from plesio.errors import SegmentGone, TransferFailed, WireError
+from plesio.errors import SegmentDamaged, SegmentGone, TransferFailed, WireError
 from plesio.pool.client.dial import Address
 from plesio.pool.segments import shares_in
 from plesio.pool.transfers import messages as m
@@ -161,6 +161,24 @@ def test_a_slot_keeps_the_values_that_it_reads_repeatedly_and_each_task_gets_its
         with pytest.raises(SegmentGone):
             decode(values[0], slot)
 
+    served(tmp_path, work)
+
+
+def test_a_damaged_download_is_repeated_once_and_never_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    damages, download = [False, True, True, True, False], RemoteShares._download
+
+    def damaged(self: RemoteShares, name: str, offset: int, memory: memoryview) -> None:
+        download(self, name, offset, memory)
+        memory[0] ^= damages.pop(0)
+
+    def work(remote: RemoteShares, _: Address) -> None:
+        data = encode(np.zeros(1 << 18), slot := RepeatedValues(remote))
+        assert not decode(data, slot).any()
+        with pytest.raises(SegmentDamaged):
+            decode(data, slot)
+        assert not any(decode(data, slot).any() for _ in range(3)) and not damages
+
+    monkeypatch.setattr(RemoteShares, "_download", damaged)
     served(tmp_path, work)
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from plesio import sealed
 from plesio.errors import StoreError, UserError
 from plesio.journal.fold import Fold
 from plesio.journal.leadership import Head
@@ -18,13 +19,24 @@ UNREADABLE = (
     "the journal was written by another version of plesio or by another program; "
     "finish its work with the version that wrote it, or start in a new folder"
 )
+DAMAGED = "{} of the journal does not match its checksum; check the disk, and restore the journal from a backup"
 MAX_SNAPSHOT_BYTES = 900 << 20  # SQLite and PostgreSQL accept no blob of a gigabyte; a larger state keeps its batches
 PAGE = 1000  # how many batches a standby reads at a time
 BUSY_BYTES_PER_S = 10e6  # the leader extends its lease according to this rate before it works on its whole state
 
 type Batch[Fact] = tuple[int, float, list[Fact]]  # facts committed together: (number of their blob, unix time, facts)
 
-_encode = msgspec.msgpack.Encoder().encode
+_pack = msgspec.msgpack.Encoder().encode
+
+
+def _encode(value: object) -> bytes:
+    return sealed.header(data := _pack(value)) + data
+
+
+def _checked(blob: bytes, what: str) -> memoryview:
+    if (data := sealed.content(blob)) is None:
+        raise UserError(DAMAGED.format(what))
+    return data
 
 
 @dataclass(frozen=True)
@@ -114,8 +126,9 @@ class Journal[Fact, State]:
         snapshot = await self.store.get_snapshot()
         self.seq, blob = snapshot or (0, b"")
         self._snapshots, self._snapshot_bytes, self._grown_bytes = [self.seq], len(blob), 0
+        data = _checked(blob, "the snapshot")
         try:
-            return self._fold.thaw(self._fold.decode_state(blob)) if snapshot else self._fold.empty()
+            return self._fold.thaw(self._fold.decode_state(data)) if snapshot else self._fold.empty()
         except (msgspec.MsgspecError, ValueError, TypeError, LookupError) as error:
             raise UserError(UNREADABLE) from error
 
@@ -134,7 +147,7 @@ class Journal[Fact, State]:
 
     def _decode(self, blobs: list[tuple[int, bytes]]) -> list[Batch[Fact]]:
         try:
-            return [(number, *self._fold.decode_facts(blob)) for number, blob in blobs]
+            return [(number, *self._fold.decode_facts(_checked(blob, f"batch {number}"))) for number, blob in blobs]
         except msgspec.MsgspecError as error:
             raise UserError(UNREADABLE) from error
 

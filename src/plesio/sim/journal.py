@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from plesio import sealed
 from plesio.journal.driver import run_inline
 from plesio.journal.fold import Fold
 from plesio.journal.journal import Journal
@@ -23,7 +24,7 @@ class SimJournal[Fact, State](MemoryStore):
     async def append(self, epoch: int, expected_seq: int, blob: bytes) -> int:
         self.point("before commit")
         seq = await super().append(epoch, expected_seq, blob)
-        facts: Any = self._fold.decode_facts(blob)[1]
+        facts: Any = self._fold.decode_facts(blob[sealed.START :])[1]
         self.on_commit(facts)
         self.point("after commit")
         return seq

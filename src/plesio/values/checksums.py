@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import mmap
-from collections import deque
 from collections.abc import Sequence
 
 from xxhash import xxh3_64
 
-from plesio.errors import ValueRefused
-from plesio.values.shared_memory import FileMapping
+from plesio.errors import SegmentDamaged
+from plesio.values.layout import SegmentPart
 
 CHUNK_BYTES = 32 << 20  # the check adds at most this much of a mapped file to the process's memory
 DAMAGED = (
     "segment {} does not match its checksum, so a disk or a link has damaged this large value, or a thread has changed it "
-    "while it was sent. Send the value again; if a thread writes to it, send a copy"
+    "while it was sent. Send or compute the value again, with a new `key` if it has one. If a thread writes to it, "
+    "send a copy"
 )
 
-# The mapped segments that this process has checked. Many tasks may each read a small part of one segment.
-_checked: deque[str] = deque(maxlen=64)
+
+class FileMapping(mmap.mmap):
+    """The private mapping of a segment's file. Until a page is written, the system can read it from the file again."""
 
 
 def of(buffers: Sequence[bytes | memoryview], *, fresh: bool = False) -> int:
@@ -28,17 +30,14 @@ def of(buffers: Sequence[bytes | memoryview], *, fresh: bool = False) -> int:
         for at in range(0, len(view), CHUNK_BYTES):
             digest.update(chunk := view[at : at + CHUNK_BYTES])
             if fresh and isinstance(view.obj, FileMapping) and (mapped_bytes := mapped_bytes + len(chunk)) >= CHUNK_BYTES:
-                view.obj.madvise(mmap.MADV_DONTNEED)
                 mapped_bytes = 0
+                with contextlib.suppress(OSError):  # the program may have locked its memory
+                    view.obj.madvise(mmap.MADV_DONTNEED)
     return digest.intdigest()
 
 
-def check(segment: str, buffers: Sequence[bytes | memoryview], checksum: int) -> None:
-    """Raise ValueRefused if the buffers that were just read from a segment have another checksum."""
-    is_mapped = any(isinstance(memoryview(buffer).obj, FileMapping) for buffer in buffers)
-    if is_mapped and segment in _checked.copy():  # another thread may append to it
-        return
-    if of(buffers, fresh=True) != checksum:
-        raise ValueRefused(DAMAGED.format(segment[:40]))
-    if is_mapped:
-        _checked.append(segment)
+def check(segment: str, parts: Sequence[SegmentPart], found: Sequence[bytes | memoryview], checksum: int | None) -> None:
+    """Raise SegmentDamaged if the parts that were just read have another checksum. `decode` refuses incomplete parts."""
+    is_complete = [part.length for part in parts] == [len(buffer) for buffer in found]
+    if checksum is not None and is_complete and of(found, fresh=True) != checksum:
+        raise SegmentDamaged(DAMAGED.format(segment[:40]))

@@ -11,7 +11,7 @@ from uuid import UUID
 import msgspec
 
 from plesio.errors import ValueRefused
-from plesio.values import arrays, checksums, datetimes, layout
+from plesio.values import arrays, datetimes, layout
 from plesio.values.layout import Buffer, Ref, SegmentStore
 
 _read_array = msgspec.msgpack.Decoder(layout.EncodedArray).decode
@@ -115,7 +115,7 @@ def _buffers(head: layout.EncodedHead, tail: memoryview, shares: SegmentStore | 
     if head.segment:
         if shares is None:
             raise ValueRefused(f"a part of the value is in a pool's file, {head.segment[:80]!r}; use a client of that pool")
-        stored = shares.read(head.segment, head.shared_parts())[::-1]
+        stored = shares.read(head.segment, head.shared_parts(), head.checksum)[::-1]
     buffers: list[bytes | memoryview] = []
     for number, (shared, offset, length) in enumerate(head.buffers):
         if shared:
@@ -126,8 +126,6 @@ def _buffers(head: layout.EncodedHead, tail: memoryview, shares: SegmentStore | 
         if len(part) != length:
             raise ValueRefused(f"the value has a buffer of {length} bytes, but only {len(part)} of them arrived")
         buffers.append(part)
-    if head.checksum is not None:
-        checksums.check(head.segment, [x for x, place in zip(buffers, head.buffers, strict=True) if place[0]], head.checksum)
     return buffers
 
 

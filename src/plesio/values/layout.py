@@ -56,8 +56,8 @@ class SegmentStore(Protocol):
     def put(self, buffers: Sequence[memoryview]) -> str:
         """Store the buffers at their `offsets` in a new segment. Return its name. Raises CannotSend if it has no room."""
 
-    def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
-        """Return parts of a segment. Raises SegmentGone if the segment was deleted."""
+    def read(self, name: str, parts: Sequence[SegmentPart], checksum: int | None = None) -> list[bytes | memoryview]:
+        """Return parts of a segment. Raises SegmentGone if it was deleted, and SegmentDamaged for a wrong checksum."""
 
 
 def offsets(buffers: Sequence[memoryview]) -> list[int]:

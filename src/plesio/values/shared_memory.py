@@ -24,10 +24,12 @@ import stat
 import struct
 import tempfile
 import time
+from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from plesio.errors import NotStored, SegmentGone, UserError, ValueRefused
+from plesio.values import checksums
 from plesio.values.layout import SegmentPart, offsets
 
 FREE_SHARE = 1 / 4  # the part of `limit_bytes` that files kept for reuse may take
@@ -55,10 +57,6 @@ def memory_file(name: str) -> int:
     return descriptor
 
 
-class FileMapping(mmap.mmap):
-    """The private mapping of a segment's file. Until a page is written, the system can read it from the file again."""
-
-
 class Shares:
     """The segments in one folder. Many processes and threads can use the folder at once.
 
@@ -69,6 +67,7 @@ class Shares:
         self.folder = Path(folder)
         self.limit_bytes = limit_bytes
         self._free = self.folder / "free"  # files for reuse, named <size>-<name>
+        self._checked: deque[str] = deque(maxlen=64)  # the names of the segments that `read` has last checked
 
     def put(self, buffers: Sequence[memoryview]) -> str:
         """Write contiguous buffers to a new segment, and return its name. Errors: see `create`."""
@@ -106,10 +105,17 @@ class Shares:
             advice = "repair its disk" if error.errno in (errno.EROFS, errno.EIO) else "check that you own this folder"
             raise UserError(f"cannot write shared memory to {self.folder}: {error}; {advice}") from error
 
-    def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
-        """Return parts of a segment. Only `bytes` objects are copies; for the others, and for errors, see `open`."""
+    def read(self, name: str, parts: Sequence[SegmentPart], checksum: int | None = None) -> list[bytes | memoryview]:
+        """Return parts of a segment. Only `bytes` objects are copies; for the others, and for errors, see `open`.
+
+        A segment with arrays is checked only at its first read, because many tasks may each need a small part of it.
+        """
         with self._reading(name) as descriptor:
-            return read_parts(descriptor, parts)
+            found = read_parts(descriptor, parts)
+        if all(part.as_bytes for part in parts) or name not in self._checked.copy():  # another thread may append to it
+            checksums.check(name, parts, found, checksum)
+            self._checked.append(name)
+        return found
 
     def open(self, name: str) -> memoryview:
         """Map a whole segment privately: the memory is writable, and no other process sees the changes.
@@ -336,7 +342,7 @@ def _locked(path: Path, flags: int) -> int:
 
 
 def _mapped(descriptor: int) -> memoryview:
-    return memoryview(FileMapping(descriptor, 0, access=mmap.ACCESS_COPY))  # the mapping keeps the file's lock
+    return memoryview(checksums.FileMapping(descriptor, 0, access=mmap.ACCESS_COPY))  # it keeps the file's lock
 
 
 def read_parts(descriptor: int, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:

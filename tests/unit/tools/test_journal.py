@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from plesio import sealed
 from plesio.clock import SystemClock
 from plesio.core.shared_facts import LeaderElected
 from plesio.core.shared_messages import TakeLead
-from plesio.errors import Fenced
+from plesio.errors import Fenced, UserError
 from plesio.journal.driver import CoreDriver
 from plesio.journal.journal import Compaction, Journal
 from plesio.journal.lease import Candidate
@@ -29,6 +30,32 @@ from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule
 
 TWO = Compaction(batches=2)
+
+
+@pytest.mark.parametrize("what", ["batch 1", "the snapshot"])
+def test_a_changed_bit_anywhere_in_the_journal_is_refused(what: str) -> None:
+    async def load(blob: bytes) -> DurableRun:
+        store = MemoryStore()
+        await store.append(epoch := await store.elect("x", 0.0, 0.0), 0, blob)
+        if what == "the snapshot":
+            await store.put_snapshot(epoch, 1, blob)
+        return (await Journal(store, RUN).load())[0]
+
+    async def scenario() -> None:
+        journal, state = Journal(store := MemoryStore(), RUN, Compaction(batches=1)), DurableRun()
+        await journal.open("x", 0.0)
+        apply(state, LeaderElected(7))
+        await journal.commit(0.0, [LeaderElected(7)])
+        [(_, blob)] = await store.read(0)
+        if what == "the snapshot":
+            await journal.compact(state)
+            _, blob = await store.get_snapshot() or (0, b"")
+        assert (await load(blob)).epoch == (await load(blob[sealed.START :])).epoch == 7, "older journals have no checksums"
+        for at in range(len(blob)):
+            with pytest.raises(UserError, match=f"{what} .* checksum" if at >= len(sealed.MARK) else "another version"):
+                await load(blob[:at] + bytes([blob[at] ^ 1]) + blob[at + 1 :])
+
+    asyncio.run(scenario())
 
 
 def test_a_snapshot_replaces_the_batches_once_there_are_enough() -> None:

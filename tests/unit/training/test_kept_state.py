@@ -133,6 +133,17 @@ def test_a_late_learner_says_once_that_it_has_no_saved_state(saver: Any, capsys:
     assert capsys.readouterr().err.count("begins anew, because this machine has no saved state") == 1
 
 
+def test_a_damaged_state_is_not_restored(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    first, state = started(Dealer()), new_state() | {"text": "1000"}
+    first.script.kept.register([state])
+    train(first, 2, state)
+    [path] = (tmp_path / "script-state").iterdir()
+    path.write_bytes(path.read_bytes().replace(b"1000", b"9000"))
+    late, state = started(Dealer(), base=3), new_state() | {"text": ""}
+    late.script.kept.register([state])
+    assert state["text"] == "" and "does not match its checksum" in capsys.readouterr().err
+
+
 def test_training_goes_on_if_the_state_cannot_be_saved(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "script-state").touch()
     learner, state = started(Dealer()), new_state()

@@ -240,6 +240,10 @@ class MessageConsumer:
 
     # -- called by the connection
 
+    def begin(self, first_term: int) -> None:
+        with self._lock:
+            self.messages.begin(first_term)
+
     def due(self, now_s: float) -> Sequence[msgspec.Struct]:
         """Return the heartbeats that are due. The connection calls this only while a queue is full."""
         if not self.messages.deferred or now_s < self._full_s + ALIVE_S:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from plesio.errors import PlesioError, SegmentDamaged
+
 CLOSED = (
     "this client is closed; read the results of futures and maps before its `with` block ends, and before close() or "
     "shutdown(); for new work, create a new client with plesio.connect()"
@@ -36,3 +38,9 @@ ACK_BLOCKS_LOOP = (
     "the ack waits for an earlier put or submit to a full queue, and this wait blocks the event loop; the client still "
     "sends both when there is room; write `await queue.put(value)` before the ack, or ack without `wait`"
 )
+
+
+def damaged_message(error: PlesioError, name: str) -> PlesioError:
+    """Add to the error of a damaged message how to drop that message. Return other errors unchanged."""
+    mend = f"To drop the damaged message, call its ack(), or run `plesio tasks cancel {name}`"
+    return SegmentDamaged(f"message {name}: {error}. {mend}") if isinstance(error, SegmentDamaged) else error

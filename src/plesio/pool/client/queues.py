@@ -9,11 +9,12 @@ from enum import Enum
 from numbers import Real
 from typing import Any, NoReturn
 
-from plesio.errors import PlesioError, SegmentGone, UserError
+from plesio.errors import PlesioError, SegmentDamaged, SegmentGone, UserError
 from plesio.pool.client import forks, notices
 from plesio.pool.client.arguments import seconds_of
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.consumer import MessageConsumer
+from plesio.pool.client.error_texts import damaged_message
 from plesio.pool.client.future import Future
 from plesio.pool.client.requests import ANSWER_S
 from plesio.pool.core import stimuli as s
@@ -46,13 +47,12 @@ class ReceivedMessage:
     `async with` does the same.
     """
 
-    __slots__ = ("_attempts", "_consumer", "_data", "_large", "_number", "_unsettled", "id", "settled")
+    __slots__ = ("_attempts", "_consumer", "_data", "_first_term", "_large", "_number", "_unsettled", "id", "settled")
 
     def __init__(self, consumer: MessageConsumer, unsettled: set[int], id: int, data: bytes, attempts: int) -> None:
         self.id = id
         self._attempts = attempts
-        self._consumer = consumer
-        self._unsettled = unsettled
+        self._consumer, self._unsettled, self._first_term = consumer, unsettled, consumer.messages.first_term
         self._data = data
         self._large: Any = None  # the value if it is large, or the error that occurred while it was read
         self.settled = False  # whether this program has acked or nacked it
@@ -89,7 +89,7 @@ class ReceivedMessage:
         try:
             self._large = decode(self._data, shares) if segments_of([self._data]) else None
         except PlesioError as error:
-            self._large = error
+            self._large = damaged_message(error, name_of(self.id))
 
     def ack(self, wait: bool = False) -> None:
         """Acknowledge the message, so that it is not delivered again. `wait`: wait until the pool has stored the ack.
@@ -116,11 +116,17 @@ class ReceivedMessage:
         self._refuse_if_inherited()
         if self.settled:
             raise UserError(f"message {name_of(self.id)} is already acked or nacked")
-        self.settled = True
-        self._unsettled.discard(self.id)
-        self._number = self._consumer.settle((self.id,), ok, delay_s)
+        self._number = self._consumer.settle(self._mark_settled(), ok, delay_s)
         if wait:
             self.wait_settled()
+
+    def _mark_settled(self) -> tuple[int, ...]:
+        """Return the ids to settle: none, if the pool has a new journal, in which another message can have this id."""
+        self.settled = True
+        if self._first_term != self._consumer.messages.first_term:
+            return ()
+        self._unsettled.discard(self.id)
+        return (self.id,)
 
     def wait_settled(self, timeout: float | None = None) -> None:
         """Wait until the pool has stored the ack or nack. Raises TimeoutError after `timeout` seconds. Also see `ack`."""
@@ -128,6 +134,8 @@ class ReceivedMessage:
         self._consumer.wait_settled(self._number, timeout)
 
     def __enter__(self) -> Any:
+        if isinstance(self._large, SegmentDamaged):  # the block does not begin, so Python will not call `__exit__`
+            self.__exit__(None, self._large, None)
         return self.value
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -136,7 +144,7 @@ class ReceivedMessage:
             self._settle(error is None, min(30.0, 0.05 * 2 ** min(self.attempts, 10)) if pauses else 0.0, False)
 
     async def __aenter__(self) -> Any:
-        return self.value
+        return self.__enter__()
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.__exit__(kind, error, trace)
@@ -245,10 +253,7 @@ class MessageQueue:
         messages = list(messages)
         for message in messages:
             message._refuse_if_inherited()
-        for message in messages:
-            message.settled = True
-            message._unsettled.discard(message.id)
-        number = self._connection.consumer.settle([message.id for message in messages], True)
+        number = self._connection.consumer.settle([id for message in messages for id in message._mark_settled()], True)
         if wait:
             self._connection.consumer.wait_settled(number)
 

@@ -290,6 +290,7 @@ class TaskSubmitter:
         """Name new tasks as the pool's first message on a connection says."""
         with self._lock:
             self.submissions.begin(welcome.client, welcome.task_offset)
+        self._consumer.begin(welcome.first_term)
 
     def resend(self) -> list[msgspec.Struct]:
         """Return what a new connection sends first: unconfirmed tasks, and a request for the results of accepted tasks."""

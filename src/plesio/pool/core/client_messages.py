@@ -24,6 +24,7 @@ class ClientMessages:
 
     def __init__(self, session: str) -> None:
         self.session = session
+        self.first_term = 0  # of the journal from which messages come now; see WelcomeClient
         self._newest = 0  # number of the newest request or settlement
         self._requests: dict[int, TakeMessages] = {}  # by request number
         self._deliveries: dict[int, DeliverMessages] = {}  # by request number: messages that no caller has taken yet
@@ -46,6 +47,11 @@ class ClientMessages:
     def is_requesting(self) -> bool:
         """Whether a request for messages is open."""
         return bool(self._requests)
+
+    def begin(self, first_term: int) -> None:
+        """Call this at each connection. If the pool has a new journal, forget the messages of the former one."""
+        if first_term != self.first_term:
+            self.first_term, self._unsettled = first_term, {}
 
     def request(self, queue: str, count: int, hold_s: float = 0.0) -> TakeMessages:
         """Create a request for up to `count` messages of a queue. The pool answers as soon as the queue has a message."""

@@ -123,7 +123,7 @@ class _FetchedShares(RemoteShares):
         """Download a large value's file, and keep it for this thread's next `read`. Return whether it has arrived."""
         head = head_of(data)
         try:
-            vars(self._own)[head.segment] = super().read(head.segment, head.shared_parts())
+            vars(self._own)[head.segment] = super().read(head.segment, head.shared_parts(), head.checksum)
         except PlesioError as error:
             vars(self._own)[head.segment] = error
             return False
@@ -133,8 +133,8 @@ class _FetchedShares(RemoteShares):
         """Free what this thread has fetched and not read."""
         vars(self._own).clear()
 
-    def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
+    def read(self, name: str, parts: Sequence[SegmentPart], checksum: int | None = None) -> list[bytes | memoryview]:
         fetched = vars(self._own).pop(name, None)
         if isinstance(fetched, PlesioError):
             raise fetched
-        return fetched or super().read(name, parts)
+        return fetched or super().read(name, parts, checksum)

@@ -11,8 +11,18 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
-from plesio.errors import AccessRefused, NotStored, PlesioError, SegmentGone, TransferFailed, UserError, WireError
+from plesio.errors import (
+    AccessRefused,
+    NotStored,
+    PlesioError,
+    SegmentDamaged,
+    SegmentGone,
+    TransferFailed,
+    UserError,
+    WireError,
+)
 from plesio.pool.transfers import messages as m
+from plesio.values import checksums
 from plesio.values.layout import ALIGNMENT, SegmentPart, offsets
 from plesio.wire.addresses import describe
 from plesio.wire.blocking import BlockingChannel, connect
@@ -73,7 +83,13 @@ class RemoteShares:
         with self._saying_if_slow("to"):
             return self._transfer(upload)
 
-    def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
+    def read(self, name: str, parts: Sequence[SegmentPart], checksum: int | None = None) -> list[bytes | memoryview]:
+        """Download parts, and check them. After a wrong checksum, try once more, because the link may be the cause."""
+        with contextlib.suppress(SegmentDamaged):
+            return self._checked(name, parts, checksum)
+        return self._checked(name, parts, checksum)
+
+    def _checked(self, name: str, parts: Sequence[SegmentPart], checksum: int | None) -> list[bytes | memoryview]:
         """Download parts directly into their final memory. Raises UserError if this machine has too little memory."""
         found: list[bytes | memoryview] = []
         try:
@@ -83,6 +99,7 @@ class RemoteShares:
         except (MemoryError, OverflowError, OSError) as error:
             size = sum(part.length for part in parts) >> 20
             raise UserError(f"a value of {size} MiB does not fit into this machine's memory; use smaller values") from error
+        checksums.check(name, parts, found, checksum)
         return found
 
     def close(self) -> None:

@@ -36,13 +36,13 @@ class RepeatedValues:
     def put(self, buffers: Sequence[memoryview]) -> str:
         return self._remote.put(buffers)
 
-    def read(self, name: str, parts: Sequence[SegmentPart]) -> list[bytes | memoryview]:
+    def read(self, name: str, parts: Sequence[SegmentPart], checksum: int | None = None) -> list[bytes | memoryview]:
         """Return parts of a segment. A caller that changes them changes only its own copy."""
         key = name, tuple(parts)
         with self._lock, contextlib.suppress(KeyError, OSError, ValueError):
             file = self._files[key] = self._files.pop(key)
             return read_parts(file.fileno(), parts)
-        found = self._remote.read(name, parts)
+        found = self._remote.read(name, parts, checksum)
         with self._lock, contextlib.suppress(OSError):  # without a file, the next task downloads the value again
             if name not in self._downloaded:
                 self._downloaded.append(name)

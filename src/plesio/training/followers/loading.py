@@ -51,7 +51,8 @@ INSIDE = "update() was called inside `with weights.pinned()`; call it before or 
 STILL_PINNED = (
     "a new version waits until no `with weights.pinned()` block is under way. If such a block contains an `await`, the "
     "blocks of several coroutines can overlap without end; write `async with weights.pinned()` there. If a block "
-    "waits for `update`, both wait for ever; call `update` before or after the block"
+    "waits for `update`, both wait for ever; call `update` before or after the block. A block must not wait for "
+    "another thread that begins such a block, either"
 )
 
 

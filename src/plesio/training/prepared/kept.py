@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from plesio import deferred, permissions, values
+from plesio import deferred, permissions, sealed, values
 from plesio.errors import CannotSend, PlesioError, UserError
 from plesio.processes import logs
 from plesio.processes.launcher import succeeded
@@ -220,7 +220,7 @@ class KeptState:
         try:
             part.parent.mkdir(parents=True, exist_ok=True)
             with part.open("wb") as file:
-                file.write(self._encode(kept).numpy().data)
+                file.writelines((sealed.header(data := self._encode(kept).numpy().data), data))
                 file.flush()
                 os.fsync(file.fileno())
             part.replace(kept.path)
@@ -246,7 +246,9 @@ class KeptState:
     def _read(self, kept: KeptObject, otherwise: str) -> tuple[int, Any] | None:
         """Return (steps, state) of the last save. Without a save, warn of the consequence `otherwise`, and return None."""
         try:
-            steps, kind, state, *paths = values.decode(bytearray(kept.path.read_bytes()))
+            if (data := sealed.content(kept.path.read_bytes())) is None:
+                raise PlesioError(f"{kept.path} does not match its checksum")
+            steps, kind, state, *paths = values.decode(bytearray(data))
         except (OSError, PlesioError) as error:
             _warn_once(kept, f"{otherwise}, because this machine has no saved state of it", error)
             return None
