@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ from plesio.training.prepared.step_numbers import next_number
 class Script:
     """One of two learners in a loop without a loader. It joins when `run.step` is `joined`, and ignores its first step."""
 
-    learners, loads, between_passes = 2, False, False
+    learners, loads, between_passes, passed = 2, False, False, 0
     resumption = SimpleNamespace(is_after_epoch=False)
 
     def __init__(self, joined: int, follows_steps: bool, scale: int = 2) -> None:
@@ -90,3 +91,43 @@ def test_a_learner_warns_if_its_own_counter_makes_it_skip_steps_of_the_schedule(
         if i % 50 == 0:
             script.scheduler.step()
     assert capsys.readouterr().err.count("of its ExponentialLR only every 50 steps") == warnings
+
+
+@pytest.mark.parametrize("later_rate", [None, 0.2])
+@pytest.mark.parametrize("head_start", [0, 15])
+def test_a_warm_up_that_the_script_no_longer_calls_stays_at_its_end(later_rate: float | None, head_start: int) -> None:
+    """An epoch has 20 batches. The learner gets 10 of the first, and then only 2 of each, after another one's head start."""
+    script: Any = Script(0, False, scale=1)
+    script.loads, script.passes, script.own_batches, script.activity = True, 1, 0, 0
+    script.resumption = SimpleNamespace(is_after_epoch=False, epoch=0)
+    [group], found = script.optimizers[0].param_groups, []
+    warm_up = torch.optim.lr_scheduler.LambdaLR(script.optimizers[0], lambda step: step / 20)
+    schedules._follow(warm_up, script, 1)
+    for epoch, batches in enumerate((10, 2, 2, 2)):
+        script.passed = 20 * epoch
+        script.steps = script.passed + head_start * (epoch > 0)
+        for _ in range(batches):
+            script.own_batches += 1
+            schedules.catch_up()
+            found.append(group["lr"])
+            script.optimizers[0].step()
+            script.own_steps += 1
+            script.steps = min(script.steps + 2, script.passed + 19)  # the other learner takes the epoch's last step
+            if epoch == 0:
+                warm_up.step()
+        group["lr"] = later_rate or group["lr"]
+    assert found[10:] == [later_rate or 1.0] * 6
+
+
+@pytest.mark.parametrize(
+    ("setting", "warns"),
+    [({"t_total": 90}, True), ({"schedule": SimpleNamespace(t_total=90)}, True), ({"t_total": -1}, False), ({}, False)],
+)
+def test_a_schedule_inside_the_optimizer_gets_a_warning(
+    setting: dict[str, Any], warns: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schedules, "call_for_new", lambda *_: None)
+    script: Any = Script(0, False)
+    script.optimizers[0].param_groups[0].update(setting)
+    schedules.follow(script, 1)
+    assert ("SGD seems to compute its learning rate from its own steps" in capsys.readouterr().err) == warns

@@ -1,5 +1,10 @@
 """Computes a schedule's position from how often the script calls `scheduler.step()`."""
 
+from typing import Any, NamedTuple, Protocol
+
+from torch.optim import Optimizer
+
+from plesio.training.prepared.checkpoints import Resumption
 from plesio.training.protocol import SCHEDULE_ANEW, TOO_EARLY
 
 FEWEST_SAMPLES, MOST_SAMPLES = 5, 64  # for `Rhythm.usual_calls`
@@ -14,10 +19,65 @@ JUMPS = (
     "it the interval, as with the `step_size` of StepLR; or compute the rate from `run.step`. If the schedule counts "
     f"epochs, it can {TOO_EARLY}; call it after the DataLoader's loop. Without such a loop, make it after run.prepare(...)"
 )
+OWN_SCHEDULE = (
+    "{} seems to compute its learning rate from its own steps, because it has the setting `{}`. That schedule does not "
+    "follow the run: it can stop halfway, or begin again in a restarted learner. Switch it off, as with BertAdam's "
+    "`t_total=-1`, and use a scheduler of torch, such as LambdaLR"
+)
 BEGINS_ANEW = (
     f"the script continues from its checkpoint after {{}} epochs, but its {{}} {SCHEDULE_ANEW}. Ignore this if your "
     "schedule allows for the skipped epochs. Otherwise save and load the scheduler's state, too, or give it `last_epoch`"
 )
+
+
+class Moment(NamedTuple):
+    """A point in a script's training, at which a later phase can begin."""
+
+    steps: int | None = 0  # of all learners; None in a replay, because the run had passed this point long before
+    own_steps: int = 0
+    batches: int = 0  # of all learners
+
+
+class RunProgress(Protocol):
+    """What schedules need to know about a script and its run; see PreparedScript."""
+
+    optimizers: list[Optimizer]
+    own_steps: int
+    own_batches: int
+    passed: int
+    equal_parts: bool
+    between_passes: bool
+    late: bool
+    replaying: bool
+    loads: bool
+    passes: int
+    stepped_schedules: dict[object, tuple[dict[str, Any], int]]
+    activity: int
+    resumption: Resumption
+
+    @property
+    def follows_steps(self) -> bool: ...
+
+    @property
+    def moment(self) -> Moment: ...
+
+    @property
+    def steps(self) -> int: ...
+
+    @property
+    def learners(self) -> int: ...
+
+    def is_ahead(self) -> bool: ...
+
+
+def own_schedule(optimizer: Optimizer) -> str:
+    """Return the setting that gives the length of a schedule inside the optimizer, such as BertAdam's; '' if it has none."""
+    for group in optimizer.param_groups:
+        for name in ("t_total", "total_steps", "schedule"):
+            length = getattr(group.get(name), "t_total", group.get(name))
+            if isinstance(length, int | float) and length > 0:
+                return name
+    return ""
 
 
 def position(steps: int, own_steps: int, calls: int, early: int) -> int:

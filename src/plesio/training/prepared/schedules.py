@@ -4,59 +4,30 @@ from __future__ import annotations
 
 import functools
 import gc
+import sys
 import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from plesio.processes import logs
 from plesio.training.learner.last_rate import LastRate
-from plesio.training.prepared.checkpoints import Resumption
-from plesio.training.prepared.rhythm import BEGINS_ANEW, ESTIMATED, JUMPS, Rhythm, position
+from plesio.training.prepared.rhythm import (
+    BEGINS_ANEW,
+    ESTIMATED,
+    JUMPS,
+    OWN_SCHEDULE,
+    Rhythm,
+    RunProgress,
+    own_schedule,
+    position,
+)
+from plesio.training.prepared.rhythm import Moment as Moment
 
 START = "plesio_start"  # a scheduler's attribute: (the run, how many steps the scheduler had taken before that run)
 SLACK = 16  # a schedule may end this many steps before the run, because the run's number of steps is an estimate
-
-
-class Moment(NamedTuple):
-    """A point in a script's training, at which a later phase can begin."""
-
-    steps: int | None = 0  # of all learners; None in a replay, because the run had passed this point long before
-    own_steps: int = 0
-    batches: int = 0  # of all learners
-
-
-class RunProgress(Protocol):
-    """What schedules need to know about a script and its run; see PreparedScript."""
-
-    optimizers: list[Optimizer]
-    own_steps: int
-    own_batches: int
-    equal_parts: bool
-    between_passes: bool
-    late: bool
-    replaying: bool
-    loads: bool
-    passes: int
-    stepped_schedules: dict[object, tuple[dict[str, Any], int]]
-    activity: int
-    resumption: Resumption
-
-    @property
-    def follows_steps(self) -> bool: ...
-
-    @property
-    def moment(self) -> Moment: ...
-
-    @property
-    def steps(self) -> int: ...
-
-    @property
-    def learners(self) -> int: ...
-
-    def is_ahead(self) -> bool: ...
 
 
 class Following:
@@ -81,6 +52,8 @@ class Following:
         self.epoch_now: Callable[[], object] | None = None  # see `set_scale`; None once an epoch has had two calls
         self._epoch: object = None  # of the last call
         self._by_run_step = False  # whether `run.step` seems to have decided the last call
+        self._passed: int | None = None  # the script's `passed` at the last call; None if that was in a replay
+        self.rates: list[float] = []  # the optimizer's rates after the scheduler's last step
 
     def settle(self, scheduler: Any) -> None:
         """Before the scheduler's next step: find out how many of its steps so far were steps of this run."""
@@ -124,7 +97,7 @@ class Following:
         if self.script.replaying and self.anchor[0] == self.script.own_steps and self.epoch_now is None:
             return 0  # a replay has batches without a step, so it does not show how many calls a step has
         self.calls, self.used = self.calls + 1, not self.script.replaying
-        self._by_run_step = self.script.follows_steps
+        self._by_run_step, self._passed = self.script.follows_steps, self.script.passed if self.used else None
         if self.script.own_steps == 0:
             self.early = 1
         if self.anchor[0] != self.script.own_steps:
@@ -177,7 +150,20 @@ class Following:
             )
         return int(end)
 
-    def due(self) -> int:
+    def due_without_call(self, scheduler: Any) -> int:
+        """Like `due`, but the script may have stopped calling the scheduler, as it does after a warm-up."""
+        script = self.script
+        if self.rhythm.is_sparse:
+            return self.due()
+        if script.own_steps - self.anchor[0] > 1:  # the script has gone through a whole iteration without a call
+            return 0
+        if self._passed in (None, script.passed):
+            return self.due()
+        if _rates(scheduler) != self.rates:  # between the epochs, something else has set the rates
+            return 0
+        return self.due(most_steps=script.passed * script.own_steps // max(1, script.own_batches - 1))  # the epoch's end
+
+    def due(self, most_steps: int = sys.maxsize) -> int:
         """Return by how many steps the scheduler is behind the run (negative if it is ahead), and add them to `done`."""
         script, (before, own_before, batches) = self.script, self.origin
         if before is None:  # assume that each batch took equally many steps; the share is final when the replay has ended
@@ -185,7 +171,7 @@ class Following:
             is_each = abs(script.steps - now.batches) < 0.2 * now.batches  # the newest batches have no known steps yet
             before = batches if is_each else script.steps * batches // max(1, now.batches)
             self.origin = self.origin if now.steps is None else self.origin._replace(steps=before)
-        steps, own = (script.steps - before) // self.scale, script.own_steps - own_before
+        steps, own = (min(script.steps, most_steps) - before) // self.scale, script.own_steps - own_before
         calls = self.anchor[1]  # further calls within one iteration must not be multiplied by the run's steps
         if self.rhythm.is_sparse:
             wanted = self._sparse_position(before, own_before, calls)
@@ -232,6 +218,9 @@ def follow(script: RunProgress, scale: int) -> None:
 
     `scale`: how many steps of the run count as one for the schedulers that exist now.
     """
+    for optimizer in script.optimizers if script.learners > 1 else ():
+        if name := own_schedule(optimizer):
+            logs.warn(OWN_SCHEDULE.format(type(optimizer).__name__, name))
     for found in gc.get_objects():
         if issubclass(type(found), LRScheduler):
             _follow(found, script, scale, is_older=True)
@@ -320,7 +309,7 @@ def catch_up() -> None:
         following.check_rhythm(scheduler)
         if following.calls:
             following.settle(scheduler)
-            _step(scheduler, following.due())
+            _step(scheduler, following.due_without_call(scheduler))
 
 
 def _step(scheduler: Any, times: int) -> None:
@@ -339,6 +328,12 @@ def _step(scheduler: Any, times: int) -> None:
                 step(scheduler)
     finally:
         _stepping.pop()
+    following.rates = _rates(scheduler) if times else following.rates
+
+
+def _rates(scheduler: Any) -> list[float]:
+    """Return the rates that are numbers. Reading a tensor would wait for the GPU."""
+    return [group["lr"] for group in scheduler.optimizer.param_groups if isinstance(group.get("lr"), float)]
 
 
 def _start_again(scheduler: Any) -> bool:
