@@ -6,6 +6,8 @@ import json
 import os
 import shutil
 import signal
+import socket
+import struct
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -220,3 +222,20 @@ def test_a_nodes_certificate_and_the_token_grant_no_trusted_role(start: Callable
     for role in ("synchronizer", "launcher"):
         with pytest.raises(TokenRefused):
             blocking.connect("127.0.0.1", run.port, token, role, tls, 60.0)
+
+
+def test_a_reset_before_the_tls_handshake_is_an_ordinary_lost_connection(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wrap, tls = blocking._wrapped, load(",".join(str(folder / name) for name in certificate("gpu1").split(",")))
+
+    def reset_and_wrap(sock: socket.socket, *rest: Any) -> socket.socket:
+        with server.accept()[0] as far:
+            far.shutdown(socket.SHUT_RDWR)
+            far.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        wait_for(lambda: sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR), "the reset arrives", 60)
+        return wrap(sock, *rest)
+
+    monkeypatch.setattr(blocking, "_wrapped", reset_and_wrap)
+    with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(ConnectionResetError, match="before the TLS"):
+        blocking.connect("127.0.0.1", server.getsockname()[1], "token", "client", tls, 60.0)

@@ -158,7 +158,7 @@ class LeaderSearch:
             while not done.is_set():
                 try:
                     answers.put((address, self._epoch_at(address)))
-                except (OSError, ValueError, PlesioError) as error:
+                except Exception as error:  # `find` would wait for ever if this thread ended
                     answers.put((address, error))
                 done.wait(PROBE_S)
 
@@ -189,7 +189,7 @@ class LeaderSearch:
             pauses = 1
             while _wait_open(closed, pauses):
                 pauses = 1
-                with contextlib.suppress(OSError, ValueError, PlesioError):
+                with contextlib.suppress(Exception):  # without this thread, the peer would never leave a frozen leader
                     if (found := self._epoch_at(address)) > epoch and not closed():
                         leave()
                         return

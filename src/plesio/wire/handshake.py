@@ -108,7 +108,8 @@ class GreetingReply(msgspec.Struct, frozen=True):
 def binding_of(tls_connection: Any) -> bytes:
     """Return a value that both ends of one TLS connection share, and no other connection has; b'' for None."""
     binding: bytes = b"" if tls_connection is None else tls_connection.get_channel_binding("tls-unique")
-    assert binding or tls_connection is None, "the TLS handshake must be complete"
+    if tls_connection is not None and not binding:  # Python skips the handshake if the peer has already reset the socket
+        raise ConnectionResetError("the peer has closed the connection before the TLS handshake")
     return binding
 
 

@@ -21,7 +21,7 @@ from plesio.pool import protocol as m
 from plesio.pool.client import forks
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
-from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND
+from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND, run_or_fail
 from plesio.pool.client.lock_calls import LockRequests
 from plesio.pool.client.map_results import cancel_abandoned
 from plesio.pool.client.notices import note_blocking, note_full_queue, note_lost, note_stranded, note_unacked, say
@@ -54,8 +54,7 @@ class PoolConnection:
         self.address = address
         self._shares, self._resubmit = shares, resubmit
         self.locks, self.requirements = LockRequests(self), RequirementWatch()
-        self._closed = False
-        self.is_inherited = self._must_open = False  # see `_leave_to_parent`
+        self._closed = self.is_inherited = self._must_open = False  # for the last two, see `_leave_to_parent`
         self._begin_session()
 
     def _begin_session(self) -> None:
@@ -68,17 +67,15 @@ class PoolConnection:
         self._broken: BlockingChannel | None = None  # a broken channel; a thread without a timeout replaces it
         self.requests = OpenRequests(self, lambda: self.submitter.submissions.next_number)
         self._error: PlesioError | None = None  # why this client cannot be used any more
-        self._opening = guarded(threading.Lock())
         self.block_has_failed = False  # whether an exception has ended the client's `async with` block
         self._sending = guarded(threading.Lock())  # held by the thread that sends submissions, so that they stay in order
         self._reading = threading.RLock()  # held by the thread that reads the socket
         self._waiting: set[Wakeup] = set()  # one for each thread that waits while another one reads the socket
         self._read_s = 0.0  # when a thread other than the background thread last read the socket
-        self._flushed_s = 0.0
         self._term = self._seen = 0  # see ClientUp
         self._heard_s = 0.0  # when the pool last sent a message, or had no task to confirm
-        self._wake = Wakeup()
-        self._thread = threading.Thread(target=self._run, name="plesio-client", daemon=True)
+        self._opening, self._wake, self._flushed_s = guarded(threading.Lock()), Wakeup(), 0.0
+        self._thread = threading.Thread(target=run_or_fail, args=(self._run, self._fail), name="plesio-client", daemon=True)
 
     def open(self) -> None:
         """Connect. Raises AccessRefused if the pool refuses this client, and WireError if no pool answers."""
@@ -292,8 +289,7 @@ class PoolConnection:
         try:
             answer = dial(self.address, self._hello, self._gives_up, FIRST_S if broken is None else None)
         except PlesioError as error:  # no retry here: `dial` has retried if that can help
-            self._error = error
-            self._end_all(error)
+            self._fail(error)
             if broken is None:
                 raise
             return
@@ -391,6 +387,10 @@ class PoolConnection:
             self._thread.join(2.0)
         self._end_all(WireError(CLOSED))
         self.submitter.failures.close(quiet=keep_results or self.block_has_failed)
+
+    def _fail(self, error: PlesioError) -> None:
+        self._error = error
+        self._end_all(error)
 
     def _end_all(self, error: PlesioError) -> None:
         """Fail all open futures and lock requests. Requests for messages end only if the client is no longer usable."""

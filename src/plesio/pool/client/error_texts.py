@@ -1,6 +1,8 @@
-"""The long error messages of a client's connection."""
+"""The long error messages of a client's connection, and the functions that make such errors."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from plesio.errors import PlesioError, SegmentDamaged
 
@@ -44,3 +46,12 @@ def damaged_message(error: PlesioError, name: str) -> PlesioError:
     """Add to the error of a damaged message how to drop that message. Return other errors unchanged."""
     mend = f"To drop the damaged message, call its ack(), or run `plesio tasks cancel {name}`"
     return SegmentDamaged(f"message {name}: {error}. {mend}") if isinstance(error, SegmentDamaged) else error
+
+
+def run_or_fail(run: Callable[[], None], fail: Callable[[PlesioError], None]) -> None:
+    """Run a client's background thread. If it ends with an exception, fail all waits, which would otherwise never end."""
+    try:
+        run()
+    except BaseException as error:  # a callback can raise anything, such as SystemExit
+        fail(PlesioError(f"the client's own thread has ended with {error!r}; create a new client with plesio.connect()"))
+        raise
