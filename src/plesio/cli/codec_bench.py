@@ -69,7 +69,7 @@ def table(texts: list[str], as_json: bool) -> None:
 
 
 def description(codec: Any) -> str:
-    """Return what follows 'name: ' in the docstring of the codec's module, or else the first line of its class's."""
+    """Return the text after ': ' in the first docstring line of the codec's module, or else the class's first line."""
     kind = type(getattr(codec, "links", (codec,))[0])
     of_module, of_class = ((x.__doc__ or "").partition("\n")[0] for x in (sys.modules[kind.__module__], kind))
     return (of_module.partition(": ")[2] or of_class).rstrip(".")

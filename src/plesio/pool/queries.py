@@ -354,7 +354,7 @@ def _peek(state: PoolState, argument: str) -> list[str]:
     rank = state.policies.order.rank
     messages = [message for queue in ready for message in queue.peek(min(int(count), MAX_ROWS))]
     messages.sort(key=lambda message: (rank(message.recipe.priority, message.queued_s), message.order))
-    return [message.args.hex() for message in messages[: int(count)]]
+    return [message.args.hex() for message in messages[: min(int(count), MAX_ROWS)]]
 
 
 def _locks(state: PoolState, _: str) -> list[dict[str, Any]]:

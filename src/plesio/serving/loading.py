@@ -122,7 +122,7 @@ def _load_code(settings: ReplicaSettings) -> LoadedModel:
 
 
 def _twin_warning(followed: torch_modules.Named, inner: torch_modules.Named) -> str:
-    """Return a warning if an inner module has the parameters' names of a followed one, but parameters of its own."""
+    """Return a warning if an inner module has the same parameter names as a followed one, but shares no parameter."""
     updated = {id(x) for module in followed.values() for x in module.parameters()}
     for (name, module), (twin, other) in itertools.product(followed.items(), inner.items()):
         own = dict(other.named_parameters())

@@ -79,7 +79,7 @@ def plan(
         return
     link = _without_none(mbps=mbps, latency_ms=latency_ms) | (_measure_link(to, token_file, tls) if to else {})
     if file is not None and (link or nodes or step_s or probe):
-        raise UserError(f"{file} describes the machines already; omit --probe, --step-s, --nodes, --mbps and --to")
+        raise UserError(f"{file} describes the machines; omit --probe, --step-s, --nodes, --mbps, --latency-ms and --to")
     if file is None and not probe and not (params and step_s):
         raise UserError("plesio plan needs your script, as in `--probe train.py`, or both --params and --step-s")
     if params is not None and params < 1000:

@@ -66,11 +66,13 @@ class GroupMember:
     ) -> Any:
         """Return this rank's part of a model, for `run.prepare` and `run.pipeline`. With one rank, return all layers.
 
-        `layers`: a language model of transformers, an nn.Sequential, or a list of layers or of functions that make a layer.
-        With functions, no rank ever holds the whole model. A language model takes tokens, and returns logits.
+        `layers`: a language model of transformers, an nn.Sequential, or a list. Each item is a layer, or a function that
+        makes one. With functions and several stages, no rank ever holds the whole model.
+        A language model takes tokens, and returns logits.
         `cuts`: the indices of the layers at which a new stage begins. By default, plesio chooses them so that
         the slowest stage is fastest. For that, it times the layers on `example`, the inputs of one micro-batch; without one,
-        it counts parameters. `replicas`: a list with each stage's number of ranks, such as [1, 2]; by default, one each.
+        it counts parameters.
+        `replicas`: a list with each stage's number of ranks, such as [1, 2]; by default, one each.
         Raises UserError if a cut separates tied weights.
         """
         from plesio.training.groups.stages import build

@@ -34,7 +34,7 @@ def warning_for(optimizers: UserOptimizers, strategy: Strategy, learners: int, i
 
 
 def _spoils_searches(strategy: Strategy, learners: int) -> bool:
-    """Return whether merged models can be much worse than the learners' own, with an optimizer such as LBFGS."""
+    """Return whether this strategy's merges can spoil the steps of an optimizer such as LBFGS."""
     in_step = strategy.every == 1 and strategy.barrier == All() and strategy.overlap == 0
     return strategy.outer != Outer() or (learners > 1 and not in_step)
 

@@ -158,8 +158,8 @@ class UserOptimizers:
             if frozen is not None:
                 raise UserError(
                     f"{name} trains {frozen!r}, which was frozen and had no optimizer when the learner joined, so learners "
-                    "do not synchronize it; give all parameters to the first optimizer, before run.prepare(...), also "
-                    "the frozen ones: an optimizer does not change frozen parameters. Then start a new run; do not resume"
+                    "do not synchronize it; give all parameters, including frozen ones, to the first optimizer, before "
+                    "run.prepare(...). An optimizer does not change frozen parameters. Then start a new run; do not resume"
                 )
             raise UserError(
                 f"{name} trains a parameter of shape {tuple(parameter.shape)} that belongs to no model of this run; give "

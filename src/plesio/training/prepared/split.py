@@ -210,7 +210,7 @@ class SplitLoader(PreparedLoader):
         return None if dealt is None or self._script.passes == 1 else (dealt.pass_number, loop_counters())
 
     def _until_counted(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Yield the batches. Repeat an untrained one if its step was ignored, as it is while another loader replays."""
+        """Yield the batches. Repeat an untrained batch if its step was ignored, e.g. while another loader replays."""
         script, position, group = self._script, self._script.position, round(self._measured.earlier)
         given: deque[tuple[Any, bool]] = deque(maxlen=group + READ_AHEAD)  # (batch, whether it is untrained)
         repeats = position.joined + LONGEST_ITERATION  # a limit, in case the other loader never ends its replay

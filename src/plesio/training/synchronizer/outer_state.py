@@ -157,7 +157,7 @@ class OuterState:
         if any(name.startswith(("shadow", "momentum", PREFIX, "largest_delta")) for name in tensors):
             raise CodecError("the uploaded state contains the outer optimizer's state, which learners do not have")
         if not math.isfinite(_largest(theta)):
-            raise CodecError("the uploaded state contains NaN or Inf")
+            raise CodecError("the uploaded parameters contain NaN or Inf")
         uploaded = _buffers_in(tensors)
         kept = {} if layout.places else buffers.frozen(self.buffers)  # a fragment's snapshot is the upload alone
         if buffers.describe(kept | uploaded) != layout.buffers:

@@ -232,7 +232,7 @@ def number_of(name: str) -> tuple[int, int] | None:
 
 
 def clean(folder: Path, committed: str) -> None:
-    """Delete what a crash left behind: half-written files, and snapshots newer than the committed one, `committed`."""
+    """Delete what a crash left behind: half-written files, and other snapshots that are not older than `committed`."""
     for half in (*folder.glob("snapshot-*.tmp"), *folder.glob("model.safetensors.tmp")):
         half.unlink(missing_ok=True)
     newest = number_of(committed)
