@@ -16,7 +16,8 @@ def wait_for_file(path):
 async def main():
     client = plesio.connect(workers=1)
     never, first = client.submit(abs, -1, delay_s=10_000), client.submit(wait_for_file, os.path.abspath("go"))
-    first.add_done_callback(lambda _: sys.exit(1))
+    for future in (first, never):
+        future.add_done_callback(lambda _: sys.exit(1))
     open("go", "w").close()
     try:
         await asyncio.wait_for(never, 100)

@@ -383,3 +383,18 @@ def test_a_short_lag_of_a_changing_rate_causes_no_warning(capsys: pytest.Capture
         take(first, step, 0.999**step / (1 if step < 200 else 10))
         take(late, step, 0.999**step / (1 if step < 270 else 10))
     assert "but the run's was" not in capsys.readouterr().err
+
+
+def test_a_warm_up_reaches_the_end_of_its_epoch_before_another_scheduler_multiplies_the_rate() -> None:
+    dealer = Dealer()
+    slow, fast = (Learner(dealer, index, DataLoader(range(10))) for index in range(2))
+    warm_up = lr_scheduler.LinearLR(slow.optimizer, 0.01, total_iters=10)
+    schedules.set_scale(warm_up, 1)
+    slow.optimizer.step()
+    for _ in slow.loaders[0]:
+        slow.train()
+        warm_up.step()
+        for _ in fast.loaders[0] if not fast.script.own_steps else ():
+            fast.train()
+        slow.script.engine.arrivals.steps = fast.script.own_steps + slow.script.own_steps
+    assert slow.script.own_steps < 5 and slow.optimizer.param_groups[0]["lr"] == pytest.approx(0.1)

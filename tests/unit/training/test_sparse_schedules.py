@@ -17,7 +17,7 @@ class Script:
     """One of two learners in a loop without a loader. It joins when `run.step` is `joined`, and ignores its first step."""
 
     learners, loads, between_passes, passed = 2, False, False, 0
-    resumption = SimpleNamespace(is_after_epoch=False)
+    resumption = SimpleNamespace(is_after_epoch=False, epochs_begun=0)
 
     def __init__(self, joined: int, follows_steps: bool, scale: int = 2) -> None:
         self.stepped_schedules: dict[type, object] = {}
@@ -99,7 +99,7 @@ def test_a_warm_up_that_the_script_no_longer_calls_stays_at_its_end(later_rate: 
     """An epoch has 20 batches. The learner gets 10 of the first, and then only 2 of each, after another one's head start."""
     script: Any = Script(0, False, scale=1)
     script.loads, script.passes, script.own_batches, script.activity = True, 1, 0, 0
-    script.resumption = SimpleNamespace(is_after_epoch=False, epoch=0)
+    script.resumption = SimpleNamespace(is_after_epoch=False, epoch=0, epochs_begun=0)
     [group], found = script.optimizers[0].param_groups, []
     warm_up = torch.optim.lr_scheduler.LambdaLR(script.optimizers[0], lambda step: step / 20)
     schedules._follow(warm_up, script, 1)
@@ -117,6 +117,37 @@ def test_a_warm_up_that_the_script_no_longer_calls_stays_at_its_end(later_rate: 
                 warm_up.step()
         group["lr"] = later_rate or group["lr"]
     assert found[10:] == [later_rate or 1.0] * 6
+
+
+def warmed_up(make: Any, others_speed: float, after: Any = None, jump: int = 0) -> float:
+    """Return the last rate of a script that calls its warm-up 50 times. The run then jumps ahead by `jump` steps."""
+    script: Any = Script(0, False)
+    script.activity, script.passes = 1, 0
+    [group], warm_up = script.optimizers[0].param_groups, make(script.optimizers[0])
+    schedules._follow(warm_up, script, 2)
+    for i in range(100):
+        schedules.catch_up()
+        script.optimizers[0].step()
+        script.own_steps, script.steps = i + 1, int((i + 1) * (1 + others_speed)) + jump * (i >= 50)
+        if i < 50:
+            warm_up.step()
+        elif i == 50 and after is not None:
+            group["lr"] = after
+    return float(group["lr"])
+
+
+@pytest.mark.parametrize("after", [None, 0.2])
+def test_a_warm_up_that_ends_within_an_epoch_leaves_the_later_rate(after: float | None) -> None:
+    rate = warmed_up(lambda x: torch.optim.lr_scheduler.LambdaLR(x, lambda step: step / 50), 1.0, after, jump=10)
+    assert rate == (after or 1.0)
+
+
+@pytest.mark.parametrize(("others_speed", "warns"), [(0.5, True), (1.0, False), (2.0, False)])
+def test_a_fast_learner_warns_if_its_counter_ends_the_warm_up_early(
+    others_speed: float, warns: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rate = warmed_up(lambda x: torch.optim.lr_scheduler.LinearLR(x, 0.01, total_iters=50), others_speed)
+    assert (rate < 0.99) == warns and capsys.readouterr().err.count("of its LinearLR after 50 calls") == warns
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from asyncio import CancelledError
 from collections.abc import Callable
 
 from plesio.errors import PlesioError, SegmentDamaged
@@ -53,5 +55,9 @@ def run_or_fail(run: Callable[[], None], fail: Callable[[PlesioError], None]) ->
     try:
         run()
     except BaseException as error:  # a callback can raise anything, such as SystemExit
-        fail(PlesioError(f"the client's own thread has ended with {error!r}; create a new client with plesio.connect()"))
+        failure = PlesioError(f"the client's own thread has ended with {error!r}; create a new client with plesio.connect()")
+        while True:
+            with contextlib.suppress(SystemExit, KeyboardInterrupt, CancelledError):  # from a callback, which runs only once
+                fail(failure)
+                break
         raise

@@ -19,7 +19,7 @@ from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
 from plesio.training.prepared.restarts import NewestPlateau, PlateauCheck
-from plesio.training.prepared.schedules import parameters_of
+from plesio.training.prepared.schedules import catch_up, parameters_of
 
 GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
 DIFFERENT = (
@@ -182,6 +182,8 @@ class EpochRates:
 
     def end(self) -> None:
         """After a complete pass, stop using past rates, and record whether the script has changed a rate in the pass."""
+        if not self._script.replaying:
+            catch_up(ends_epoch=True)
         self._script.engine.replica.optimizers.rates_of_step = []
         self.by_step |= self._rates() != self._at_start
 

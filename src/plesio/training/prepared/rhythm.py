@@ -4,9 +4,11 @@ from typing import Any, NamedTuple, Protocol
 
 from torch.optim import Optimizer
 
+from plesio.processes import logs
 from plesio.training.prepared.checkpoints import Resumption
 from plesio.training.protocol import SCHEDULE_ANEW, TOO_EARLY
 
+SLACK = 16  # a schedule may end this many steps before the run, because the run's number of steps is an estimate
 FEWEST_SAMPLES, MOST_SAMPLES = 5, 64  # for `Rhythm.usual_calls`
 ESTIMATED = (
     "this learner was restarted or joined late, and the script does not call `step()` of its {} in every step. So plesio "
@@ -18,6 +20,11 @@ JUMPS = (
     "than without plesio, and differs between the learners. Call the scheduler after each step of the optimizer, and give "
     "it the interval, as with the `step_size` of StepLR; or compute the rate from `run.step`. If the schedule counts "
     f"epochs, it can {TOO_EARLY}; call it after the DataLoader's loop. Without such a loop, make it after run.prepare(...)"
+)
+STOPPED = (
+    "the script has stopped calling `step()` of its {} after {} calls. That schedule follows the run, so it has taken {} "
+    "steps, and this learner's learning rate may stay wrong. Make the scheduler after run.prepare(...), and let `run.step` "
+    "decide when it ends; or use SequentialLR"
 )
 OWN_SCHEDULE = (
     "{} seems to compute its learning rate from its own steps, because it has the setting `{}`. That schedule does not "
@@ -70,14 +77,48 @@ class RunProgress(Protocol):
     def is_ahead(self) -> bool: ...
 
 
-def own_schedule(optimizer: Optimizer) -> str:
-    """Return the setting that gives the length of a schedule inside the optimizer, such as BertAdam's; '' if it has none."""
-    for group in optimizer.param_groups:
-        for name in ("t_total", "total_steps", "schedule"):
-            length = getattr(group.get(name), "t_total", group.get(name))
-            if isinstance(length, int | float) and length > 0:
-                return name
-    return ""
+def warn_of_own_schedules(script: RunProgress) -> None:
+    """Warn of each optimizer that has the length of a schedule among its settings, as BertAdam has."""
+    for optimizer in script.optimizers if script.learners > 1 else ():
+        settings = ((name, x.get(name)) for x in optimizer.param_groups for name in ("t_total", "total_steps", "schedule"))
+        lengths = ((name, getattr(value, "t_total", value)) for name, value in settings)
+        if name := next((name for name, length in lengths if isinstance(length, int | float) and length > 0), ""):
+            logs.warn(OWN_SCHEDULE.format(type(optimizer).__name__, name))
+
+
+def rates_of(scheduler: Any) -> list[float]:
+    """Return the rates that are numbers. Reading a tensor would wait for the GPU."""
+    return [group["lr"] for group in scheduler.optimizer.param_groups if isinstance(group.get("lr"), float)]
+
+
+class LastCall:
+    """The script's last call of a scheduler. `passed`: the script's `passed` then; None if the call was in a replay.
+
+    `rates`: the optimizer's rates after the scheduler's last step.
+    """
+
+    def __init__(self) -> None:
+        self.passed: int | None = None
+        self.rates: list[float] = []
+        self._has_changed = False  # whether that step has changed the rates
+        self._pass_number = self._count = 0  # `_count`: the calls that the script's own counter may have decided
+        self._is_within_pass = self._told = False  # the first: whether the pass had further steps after the call
+
+    def add(self, script: RunProgress) -> None:
+        self.passed, self._is_within_pass = None if script.replaying else script.passed, False
+        self._pass_number = script.resumption.epochs_begun
+        self._count = 0 if script.replaying or script.follows_steps else self._count + 1
+
+    def set_rates(self, rates: list[float]) -> None:
+        self.rates, self._has_changed = rates, rates != self.rates
+
+    def check_stop(self, script: RunProgress, since: int, calls: int, done: int, name: str) -> None:
+        """Warn once if the script's own counter has ended a schedule at a wrong step. `since`: steps since the call."""
+        self._is_within_pass |= script.resumption.epochs_begun == self._pass_number and since > 0
+        has_stopped = since >= SLACK and self._is_within_pass and self._count >= FEWEST_SAMPLES and not self._told
+        if has_stopped and self._has_changed and abs(done - calls) > max(2, 0.15 * calls):
+            self._told = True
+            logs.warn(STOPPED.format(name, calls, done))
 
 
 def position(steps: int, own_steps: int, calls: int, early: int) -> int:

@@ -18,16 +18,17 @@ from plesio.training.prepared.rhythm import (
     BEGINS_ANEW,
     ESTIMATED,
     JUMPS,
-    OWN_SCHEDULE,
+    SLACK,
+    LastCall,
     Rhythm,
     RunProgress,
-    own_schedule,
     position,
+    rates_of,
+    warn_of_own_schedules,
 )
 from plesio.training.prepared.rhythm import Moment as Moment
 
 START = "plesio_start"  # a scheduler's attribute: (the run, how many steps the scheduler had taken before that run)
-SLACK = 16  # a schedule may end this many steps before the run, because the run's number of steps is an estimate
 
 
 class Following:
@@ -52,8 +53,7 @@ class Following:
         self.epoch_now: Callable[[], object] | None = None  # see `set_scale`; None once an epoch has had two calls
         self._epoch: object = None  # of the last call
         self._by_run_step = False  # whether `run.step` seems to have decided the last call
-        self._passed: int | None = None  # the script's `passed` at the last call; None if that was in a replay
-        self.rates: list[float] = []  # the optimizer's rates after the scheduler's last step
+        self.last_call = LastCall()
 
     def settle(self, scheduler: Any) -> None:
         """Before the scheduler's next step: find out how many of its steps so far were steps of this run."""
@@ -97,7 +97,8 @@ class Following:
         if self.script.replaying and self.anchor[0] == self.script.own_steps and self.epoch_now is None:
             return 0  # a replay has batches without a step, so it does not show how many calls a step has
         self.calls, self.used = self.calls + 1, not self.script.replaying
-        self._by_run_step, self._passed = self.script.follows_steps, self.script.passed if self.used else None
+        self._by_run_step = self.script.follows_steps
+        self.last_call.add(self.script)
         if self.script.own_steps == 0:
             self.early = 1
         if self.anchor[0] != self.script.own_steps:
@@ -150,18 +151,19 @@ class Following:
             )
         return int(end)
 
-    def due_without_call(self, scheduler: Any) -> int:
+    def due_without_call(self, scheduler: Any, ends_epoch: bool) -> int:
         """Like `due`, but the script may have stopped calling the scheduler, as it does after a warm-up."""
-        script = self.script
+        script, since = self.script, self.script.own_steps - self.anchor[0]
         if self.rhythm.is_sparse:
-            return self.due()
-        if script.own_steps - self.anchor[0] > 1:  # the script has gone through a whole iteration without a call
+            return 0 if ends_epoch else self.due()
+        self.last_call.check_stop(script, since, self.calls, self.done, type(scheduler).__name__)
+        has_ended = self.last_call.passed not in (None, script.passed)  # an epoch has ended since the call
+        is_replaced = (since > 0 or has_ended) and rates_of(scheduler) != self.last_call.rates
+        if is_replaced or since > (len(script.optimizers) > 1):  # another optimizer's step may have followed the call
             return 0
-        if self._passed in (None, script.passed):
-            return self.due()
-        if _rates(scheduler) != self.rates:  # between the epochs, something else has set the rates
-            return 0
-        return self.due(most_steps=script.passed * script.own_steps // max(1, script.own_batches - 1))  # the epoch's end
+        if ends_epoch:
+            return self.due(script.moment.batches * script.own_steps // max(1, script.own_batches))
+        return self.due(script.passed * script.own_steps // max(1, script.own_batches - 1)) if has_ended else self.due()
 
     def due(self, most_steps: int = sys.maxsize) -> int:
         """Return by how many steps the scheduler is behind the run (negative if it is ahead), and add them to `done`."""
@@ -218,9 +220,7 @@ def follow(script: RunProgress, scale: int) -> None:
 
     `scale`: how many steps of the run count as one for the schedulers that exist now.
     """
-    for optimizer in script.optimizers if script.learners > 1 else ():
-        if name := own_schedule(optimizer):
-            logs.warn(OWN_SCHEDULE.format(type(optimizer).__name__, name))
+    warn_of_own_schedules(script)
     for found in gc.get_objects():
         if issubclass(type(found), LRScheduler):
             _follow(found, script, scale, is_older=True)
@@ -303,13 +303,17 @@ def begin_phase(optimizer: Optimizer, origin: Moment) -> None:
             following.origin = origin
 
 
-def catch_up() -> None:
-    """Move all schedules to the position of the run, which may have gone on while this learner waited."""
+def catch_up(*, ends_epoch: bool = False) -> None:
+    """Move all schedules to the position of the run, which may have gone on while this learner waited.
+
+    Call this before each step, and at the end of an epoch, before the script lets another scheduler change the rates.
+    """
     for scheduler, following in [x for x in _following.items() if x[1].epoch_now is None]:
-        following.check_rhythm(scheduler)
+        if not ends_epoch:
+            following.check_rhythm(scheduler)
         if following.calls:
             following.settle(scheduler)
-            _step(scheduler, following.due_without_call(scheduler))
+            _step(scheduler, following.due_without_call(scheduler, ends_epoch))
 
 
 def _step(scheduler: Any, times: int) -> None:
@@ -328,12 +332,8 @@ def _step(scheduler: Any, times: int) -> None:
                 step(scheduler)
     finally:
         _stepping.pop()
-    following.rates = _rates(scheduler) if times else following.rates
-
-
-def _rates(scheduler: Any) -> list[float]:
-    """Return the rates that are numbers. Reading a tensor would wait for the GPU."""
-    return [group["lr"] for group in scheduler.optimizer.param_groups if isinstance(group.get("lr"), float)]
+    if times:
+        following.last_call.set_rates(rates_of(scheduler))
 
 
 def _start_again(scheduler: Any) -> bool:
