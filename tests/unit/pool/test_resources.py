@@ -6,10 +6,11 @@ import json
 
 import pytest
 
+from plesio.errors import UserError
 from plesio.pool.client.requirements import RequirementWatch
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.options import MESSAGE, QueueChange, slot_number, task_id
+from plesio.pool.core.options import MESSAGE, QueueChange, id_of, slot_number, task_id
 from plesio.pool.core.spares import MAX_SPARES
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
@@ -259,3 +260,14 @@ def test_the_children_of_a_task_run_although_the_pool_has_removed_its_silent_slo
     assert runs(bench.handle(heartbeat, s.SlotUp("w.0+", "w", "1"), heartbeat)) == {"w.0+": [2]}
     bench.handle(s.SlotLost("w.0+", "1"), s.NodeLost("w"))
     assert not bench.state.volatile.waiting
+
+
+def test_a_task_with_very_many_tags_is_refused() -> None:
+    pool = Bench("x")
+    [refusal] = pool.submit(1, requires=tuple((f"tag{n}", 1.0) for n in range(20_000)))
+    assert isinstance(refusal, e.DeclineTasks) and "requires 20000 tags" in refusal.reason
+
+
+def test_a_huge_number_in_a_name_does_not_mean_another_task() -> None:
+    with pytest.raises(UserError, match="is not the name of a task"):
+        id_of(f"1-{2**40 + 1}")

@@ -112,6 +112,14 @@ def refuse(*_: object) -> None:
     raise TokenRefused
 
 
+@pytest.mark.parametrize("in_task", [False, True])
+def test_a_task_outlasts_a_refusal_at_its_first_connection(in_task: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dial, "connect", refuse)
+    closed = iter([False, False, True])
+    with contextlib.nullcontext() if in_task else pytest.raises(TokenRefused):
+        assert dial.dial(dial.Address("far", 1, TOKEN, in_task=in_task), mock.Mock(), lambda: next(closed), 60.0) is None
+
+
 def test_a_new_learner_with_a_ticket_outlasts_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
     def on_failed(error: Exception) -> None:
         raise LookupError("it would try again")

@@ -21,7 +21,7 @@ from plesio.training.strategies.base import Outer, Strategy
 from plesio.training.synchronizer.outer_state import OuterState
 from plesio.training.tensors import buffers, optimizers
 from plesio.training.tensors.flat import Layout, pack_state, unpack_state
-from plesio.training.tensors.served import ServedOptimizer, read_rule, rule_of
+from plesio.training.tensors.served import Group, Rule, ServedOptimizer, read_rule, rule_of
 from plesio.training.tensors.shards import like
 from plesio.training.tensors.tensor_files import TensorFile
 from plesio.training.tensors.updates import Rows, Update
@@ -195,3 +195,10 @@ def test_only_an_old_bitsandbytes_may_have_larger_blocks(monkeypatch: pytest.Mon
     library.__version__ = "0.44.0"
     with pytest.raises(CodecError, match="absmax1"):
         optimizers.load_state(state, [optimizer], [weight])
+
+
+def test_a_setting_cannot_fill_the_state_of_an_unused_parameter_with_inf() -> None:
+    settings = {"lr": 0.1, "lr_decay": 0.0, "weight_decay": 0.0, "eps": 1e-10, "initial_accumulator_value": 1e39}
+    rule = Rule("Adagrad", (Group((0,), {**settings, "maximize": False}),), unused=(0,))
+    with pytest.raises(CodecError, match="NaN or Inf"):
+        ServedOptimizer([torch.zeros(1, dtype=torch.bfloat16)], {}).step(rule, [None])

@@ -82,7 +82,8 @@ def dial(
             to.restart()
 
     is_own = to.embedded or to.host.startswith("/")  # such a pool refuses a client if its folder has got a new token
-    return connect_and_serve(attempt, lambda welcome: welcome, on_failed, accepted=timeout_s is None and not is_own)
+    was_accepted = timeout_s is None or to.in_task  # the pool has accepted a task's slot, with the same token
+    return connect_and_serve(attempt, lambda welcome: welcome, on_failed, accepted=was_accepted and not is_own)
 
 
 def _introduce(channel: BlockingChannel, hello: ClientUp) -> tuple[WelcomeClient, list[Any]]:

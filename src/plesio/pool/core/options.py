@@ -140,7 +140,7 @@ def name_of(id: int) -> str:
 def id_of(name: str) -> int:
     """Return the id of the task with this name. Raises UserError if the text is not a task's name."""
     client, dash, n = name.partition("-")
-    if not dash or not (client.isdecimal() and n.isdecimal()):
+    if not dash or not (client.isdecimal() and n.isdecimal()) or int(n) >> CLIENT_SHIFT:
         raise UserError(f"{name!r} is not the name of a task; a task's name, which is `future.name`, looks like 3-17")
     return task_id(int(client), int(n))
 

@@ -27,6 +27,7 @@ from plesio.pool.core.state import ClientRecord
 from plesio.pool.core.tasks import FAILED, checksum_of
 from plesio.pool.core.transaction import PoolTransaction
 
+MAX_TAGS = 100  # how many tags a task may require; the scheduler's time grows with the square of that number
 MAX_NEEDS = 10_000  # how many other tasks one task can need
 MIN_RETRY_S, MAX_RETRY_S = 0.05, 5.0  # shortest and longest pause before a client submits postponed tasks again
 PUBLISH_RETRY_S = 1.0  # a client publishes postponed messages again after this many seconds
@@ -214,6 +215,8 @@ def find_recipe_problem(recipe: Recipe, delay_s: float = 0.0) -> str:
         return f"the task has delay_s={delay_s:g}; use the number of seconds to wait, from 0 to 1e9"
     if not 0 <= recipe.backoff_s < 1e9:
         return f"the task has backoff_s={recipe.backoff_s:g}; use a number from 0 to 1e9"
+    if len(recipe.requires) > MAX_TAGS:
+        return f"the task requires {len(recipe.requires)} tags; use at most {MAX_TAGS}"
     if any(math.isnan(amount) for _, amount in recipe.requires):
         return "an amount in the task's `requires` is NaN; use a number"
     return _find_priority_problem(recipe.priority)

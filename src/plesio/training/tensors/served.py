@@ -132,17 +132,19 @@ def _check_group(name: str, group: Group, parameters: int) -> None:
             raise CodecError(f"{key}={value!r} is not a valid setting for optimizer {name}")
 
 
-def _check_squares(optimizer: Optimizer) -> None:
+def _check_squares(optimizer: Optimizer, *, is_new: bool) -> None:
     """Raise CodecError if the last step has left NaN or Inf in a state of squared gradients.
 
     With Inf there, a parameter stays finite, but never changes again. An overflow of another state shows in the parameter.
     float16 is not checked, because honest gradients overflow in it.
+    `is_new`: also check the states that the step has not changed, because a learner's settings have initialized them.
     """
     for parameter, state in optimizer.state.items():
-        if (gradient := parameter.grad) is None or parameter.dtype == torch.float16:
+        if ((gradient := parameter.grad) is None and not is_new) or parameter.dtype == torch.float16:
             continue
         for key in state.keys() & SQUARES:
-            changed = state[key][gradient._indices()[0]] if gradient.is_sparse else state[key]
+            rows = gradient._indices()[0] if gradient is not None and gradient.is_sparse and not is_new else ...
+            changed = state[key][rows]
             if changed.numel() and not math.isfinite(changed.max()):
                 raise CodecError(f"the optimizer's state {key!r} contains NaN or Inf")
 
@@ -165,7 +167,7 @@ class ServedOptimizer:
         Raises CodecError if a state overflows. This object is then unusable.
         """
         layout = [(name, [(g.members, bool(g.options.get("amsgrad"))) for g in groups]) for name, groups in rule.optimizers]
-        if layout != self._layout:
+        if is_new := layout != self._layout:
             renamed = any(old[0] != new[0] for old, new in zip(self._layout, layout, strict=False))
             self._make(rule, {} if renamed else self.state())
             self._layout = layout
@@ -177,7 +179,7 @@ class ServedOptimizer:
                 for parameter, index in zip(group["params"], wanted.members, strict=True):
                     parameter.grad = None if index in without else gradients[index]
             optimizer.step()
-            _check_squares(optimizer)
+            _check_squares(optimizer, is_new=is_new)
         for parameter in self.parameters:
             parameter.grad = None
 
