@@ -538,3 +538,14 @@ def test_each_sample_of_an_endless_batch_sampler_is_a_token(options: dict[str, A
     for _ in itertools.islice(learner.loaders[0], 5):
         learner.train()
     assert learner.script.engine.tokens == 20
+
+
+@pytest.mark.parametrize("base", [0, 3], ids=["at the start", "after a restart"])
+@pytest.mark.parametrize("repeat", [itertools.cycle, lambda x: itertools.chain.from_iterable(itertools.repeat(x))])
+def test_only_cycle_gets_a_warning_if_it_repeats_the_tracked_loader(
+    repeat: Any, base: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    learner = Learner(Dealer(), 0, DataLoader(range(SAMPLES), 4), base=base)
+    for _ in itertools.islice(repeat(learner.loaders[0]), SAMPLES):
+        learner.train()
+    assert capsys.readouterr().err.count("never trained again") == (repeat is itertools.cycle)

@@ -6,7 +6,7 @@ import contextlib
 import functools
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +32,11 @@ GOES_ON = (
 OWN_EPOCHS = (
     "the script has left its loop early, so its epochs can differ from the run's. If `set_epoch` has reordered its "
     f"sampler, {TRAINED_TWICE} in an epoch, and others not at all. Let the DataLoader end the loop"
+)
+CYCLED = (
+    "the script loops over `itertools.cycle(loader)`, which repeats only the batches that this learner got first. So after "
+    "a restart, a resume or the loss of a learner, some samples are never trained again. Repeat the loader with a "
+    "generator instead: `while True: yield from loader`"
 )
 COUNTS_ANEW = (
     "this learner was restarted or joined late, and the script or its library stops its loops with a counter. Unless the "
@@ -151,6 +156,13 @@ def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) 
         logs.warn(GOES_ON)
     if not script.equal_parts and script.learners > 1 and has_own_epochs(loader):
         logs.warn(OWN_EPOCHS)
+
+
+def warn_of_cycle(script: PreparedScript, pass_number: int, is_cycled: Callable[[], bool]) -> bool:
+    """Before a pass, warn if `cycle` repeats it. Return whether it has warned. The check is too slow for every pass."""
+    if found := (script.late or (script.learners > 1 and pass_number <= 2)) and is_cycled():
+        logs.warn(CYCLED)
+    return found
 
 
 def warn_of_counter(script: PreparedScript) -> bool:
