@@ -388,6 +388,9 @@ def test_all_dead_letters_are_retried_even_if_the_list_omits_them(typed_in: Type
         client.set_queue("default", paused=False)
         assert client.gather(client.follow([future.name for future in failed]), WAIT_S) == [4] * 205
         assert client.follow([dependent.name])[0].result(WAIT_S) == 2
+        assert client.submit("math:sqrt", -1, key="k").exception(WAIT_S)
+        assert client.submit("math:sqrt", 4, key="k").result(WAIT_S) == 2
+        assert "dead letters left: 1" in typed("tasks", "retry", "--all", code=1)
 
 
 def test_an_acknowledged_message_is_shown(client: Client, typed: Typed) -> None:

@@ -94,7 +94,10 @@ def retry(
     matching: Annotated[str, typer.Option(help="Like --all, but only if the function or error contains this text.")] = "",
     as_json: AsJson = False,
 ) -> None:
-    """Retry dead letters: tasks that failed and have no retries left. They run the workers' present code."""
+    """Retry dead letters: tasks that failed and have no retries left. They run the workers' present code.
+
+    Exits with code 1 if --all or --matching selects a task that cannot run again.
+    """
     if bool(names) == (every or bool(matching)):
         raise UserError("either name the tasks, or select them with --all or --matching; see `plesio tasks dead`")
     if not names:
@@ -122,6 +125,7 @@ def _retry_all(client: Client, matching: str, as_json: bool) -> None:
     say(f"dead letters retried: {len(found['names']):,}")
     if found["others"]:
         say(f"dead letters left: {found['others']:,}; {NOT_RETRIABLE}")
+        raise typer.Exit(1)
 
 
 @app.command()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from plesio.core.refusals import printable_lines
-from plesio.pool.core.retention import DISPLACED
+from plesio.pool.core.retention import DISPLACED, FREED
 from plesio.pool.core.transaction import VolatilePool
 
-AGAIN_S = 600.0  # the least time between two warnings that the same function cannot be imported
+AGAIN_S = 600.0  # the least time between two equal warnings
 MAX_WARNINGS = 20  # for different functions within AGAIN_S
 UNIMPORTABLE = (
     "a task of {} has failed, because no worker can import it; perhaps its name is wrong, or its code was edited. "
@@ -21,13 +22,18 @@ class LetterWarnings:
 
     def __init__(self) -> None:
         self._told_of_displaced = False
+        self._freed_s = -math.inf  # when the warning FREED was last due
         self._warned_s: dict[str, float] = {}  # by function
 
     def take(self, volatile: VolatilePool) -> Iterator[str]:
-        """Yield the warnings that are due, and clear `volatile.unimportable`."""
+        """Yield the warnings that are due, and clear their flags in `volatile`."""
         if volatile.displaced_letters and not self._told_of_displaced:
             self._told_of_displaced = True
             yield DISPLACED
+        has_freed, volatile.freed_inputs = volatile.freed_inputs, False
+        if has_freed and volatile.ticked_s - self._freed_s >= AGAIN_S:
+            self._freed_s = volatile.ticked_s
+            yield FREED
         fn, volatile.unimportable = volatile.unimportable, ""
         if not fn or fn.startswith("plesio."):  # a map or a run reports the failures of plesio's own tasks
             return

@@ -11,6 +11,7 @@ from plesio.pool.core import retention
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import Recipe, task_id
 from plesio.pool.core.retention import segment_bytes
+from plesio.pool.letter_warnings import LetterWarnings
 from plesio.pool.segments import shares_in
 from plesio.values import encode
 from tests.pool_by_hand import ANN, FN, Bench
@@ -81,6 +82,8 @@ def test_the_large_values_of_dead_letters_are_bounded(monkeypatch: pytest.Monkey
         assert set(tasks.records) == {task_id(1, number) for number in (1, 2, 4, 5, 6, 7, 8)}
     pool.handle(s.Revive(letters))
     assert [pool.task(number).ended for number in (4, 6, 8)] == [True, False, False]
+    warnings = LetterWarnings()
+    assert [list(warnings.take(pool.state.volatile)) for _ in range(2)] == [[retention.FREED], []]
 
 
 def test_a_shared_value_above_the_limit_displaces_no_other(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

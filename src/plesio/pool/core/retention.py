@@ -39,6 +39,10 @@ DISPLACED = (
     f"the pool has more than {OLD_LETTER_BYTES >> 20} MiB of dead letters, so it now deletes the oldest ones; "
     "see why the tasks fail with `plesio tasks dead`, and run them again with `plesio tasks retry --all`"
 )
+FREED = (
+    f"dead letters need more than {DEAD_LETTER_BYTES >> 20} MiB of large values, so the pool now frees those of the oldest "
+    "ones, and cannot retry these tasks. See why the tasks fail with `plesio tasks dead`, or pause their queue"
+)
 _HEAD_AT = 9  # where the head of an encoded value begins; see values/layout.py, which the core must not import
 
 
@@ -146,6 +150,7 @@ def trim_for_dead_letters(tx: PoolTransaction) -> None:
             kept_bytes += more_bytes if more_bytes <= DEAD_LETTER_BYTES else 0
     if sizes:
         tx.volatile.delivered_large.difference_update(sizes)
+        tx.volatile.freed_inputs = True
         tx.emit(f.TasksForgotten(tuple(sorted(sizes))))
 
 

@@ -175,6 +175,7 @@ class VolatilePool:
         self.old_large_letters = ResultSizes()  # likewise, but with a value in a segment
         self.unimportable = ""  # the function of the newest task that has failed because no worker can import it
         self.displaced_letters = False  # whether the pool has deleted a dead letter for lack of room
+        self.freed_inputs = False  # whether it has freed a dead letter's large input since the last warning
         self.delivered_large: set[int] = set()  # ids of tasks to forget as soon as no unfinished task needs their results
         self.task_offset = 0  # new clients give their tasks the numbers above this one; see clients.py
         self.newest_copy = 0  # this leader's next copy of a message to a topic gets the number above this one

@@ -213,7 +213,8 @@ class WorkerNode:
         if self._flaps == 0:
             self.say(f"joined the pool at {self._where} with {known.slots} slot{'s' * (known.slots != 1)}")
         elif self._flaps == FLAPS:
-            self.say(f"the connection to the pool keeps breaking; is another worker also named {known.name!r}?")
+            run = "If this is the address of a training run, use `plesio join`"
+            self.say(f"the connection to the pool keeps breaking; is another worker also named {known.name!r}? {run}")
 
     def _send(self, message: msgspec.Struct) -> None:
         """Send a message. Without a connection, the message is lost."""
