@@ -483,7 +483,7 @@ def test_a_parameter_that_was_frozen_at_first_needs_the_optimizer_from_the_start
     learner = joined(frozen)
     learner.model.requires_grad_(True)
     learner.optimizers[0].add_param_group({"params": learner.model[0].parameters()})  # type: ignore[index]
-    with pytest.raises(UserError, match="'0.weight', which was frozen .* give all parameters to the first optimizer"):
+    with pytest.raises(UserError, match="'0.weight', which was frozen .* including frozen ones, to the first optimizer"):
         plain(learner.model, learner.optimizers[0], torch.ones(2, 4).double(), torch.ones(2, 3).double(), 0)
 
 
