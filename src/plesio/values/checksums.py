@@ -13,9 +13,9 @@ from plesio.values.layout import SegmentPart
 
 CHUNK_BYTES = 32 << 20  # the check adds at most this much of a mapped file to the process's memory
 DAMAGED = (
-    "segment {} does not match its checksum, so a disk or a link has damaged this large value, or a thread has changed it "
+    "segment {0} does not match its checksum, so a disk or a link has damaged this large value, or a thread has changed it "
     "while it was sent. Send or compute the value again, with a new `key` if it has one. If a thread writes to it, "
-    "send a copy"
+    "send a copy. If the pool has --store, first delete the leader's file `segments/{0}`; it then uses the database's copy"
 )
 
 

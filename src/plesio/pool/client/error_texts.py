@@ -6,7 +6,7 @@ import contextlib
 from asyncio import CancelledError
 from collections.abc import Callable
 
-from plesio.errors import PlesioError, SegmentDamaged
+from plesio.errors import PlesioError, ValueRefused
 
 CLOSED = (
     "this client is closed; read the results of futures and maps before its `with` block ends, and before close() or "
@@ -47,7 +47,7 @@ ACK_BLOCKS_LOOP = (
 def damaged_message(error: PlesioError, name: str) -> PlesioError:
     """Add to the error of a damaged message how to drop that message. Return other errors unchanged."""
     mend = f"To drop the damaged message, call its ack(), or run `plesio tasks cancel {name}`"
-    return SegmentDamaged(f"message {name}: {error}. {mend}") if isinstance(error, SegmentDamaged) else error
+    return type(error)(f"message {name}: {error}. {mend}") if isinstance(error, ValueRefused) else error
 
 
 def run_or_fail(run: Callable[[], None], fail: Callable[[PlesioError], None]) -> None:

@@ -9,7 +9,7 @@ from enum import Enum
 from numbers import Real
 from typing import Any, NoReturn
 
-from plesio.errors import PlesioError, SegmentDamaged, SegmentGone, UserError
+from plesio.errors import PlesioError, SegmentGone, UserError
 from plesio.pool.client import forks, notices
 from plesio.pool.client.arguments import seconds_of
 from plesio.pool.client.connection import PoolConnection
@@ -134,7 +134,7 @@ class ReceivedMessage:
         self._consumer.wait_settled(self._number, timeout)
 
     def __enter__(self) -> Any:
-        if isinstance(self._large, SegmentDamaged):  # the block does not begin, so Python will not call `__exit__`
+        if isinstance(self._large, PlesioError):  # the block does not begin, so Python will not call `__exit__`
             self.__exit__(None, self._large, None)
         return self.value
 
