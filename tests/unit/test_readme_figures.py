@@ -37,10 +37,10 @@ def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     speed = percent_range([run["killed"]["tokens_of_twin"] for run in runs])
     loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
     assert len(runs) == 23
-    assert f"In our first 23 runs, plesio kept {speed} of its tokens, and its loss was {loss} higher" in README
-    assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in README
+    assert f"In our first 23 runs, plesio kept {speed} of its tokens, and its loss was {loss} higher" in MEASUREMENTS
+    assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in MEASUREMENTS
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
-    assert f"In {sum(run['ddp']['loss_of_twin'] < 1 for run in runs)} of them, its loss was even lower than" in README
+    assert f"In {sum(run['ddp']['loss_of_twin'] < 1 for run in runs)} of them, its loss was even lower than" in MEASUREMENTS
 
 
 def repeated(method: str, mbps: float) -> list[float]:
@@ -81,8 +81,8 @@ def wins(times: Any, peer: tuple[str, float], mbps: float) -> int:
 
 def test_the_comparisons_below_the_table_count_all_repetitions() -> None:
     fast, slow, alone = ("ddp:powersgd16-fp16", 100), ("ddp:powersgd8-fp16", 20), ("script:alone", 0)
-    assert f"won {wins(checked, fast, 100)} of the 23 times at 100 Mbit/s, and {wins(checked, slow, 20)} times at" in README
-    assert f"plesio is usually slower than one machine alone:** it lost {wins(checked, alone, 5)} of the 23" in README
+    assert f"won {wins(checked, fast, 100)} of the 24 times at 100 Mbit/s, and {wins(checked, slow, 20)} times at" in README
+    assert f"plesio lost to one machine alone {wins(checked, alone, 5)} of the 24" in README
     tuned, earlier = seconds("script:averaging75", 5), median(repeated("default", 100))
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
     assert f"its median at 100 Mbit/s was {earlier:.0f} s, and PowerSGD won {wins(repeated, fast, 100)} times" in README
@@ -95,7 +95,8 @@ def test_the_comparisons_below_the_table_count_all_repetitions() -> None:
 def test_the_later_runs_with_kills_are_summed_up() -> None:
     runs = [file["kills"] for file in load("readme_check/churn*.json")]
     own, peer = (100 * median(run[name]["tokens_of_twin"] for run in runs) for name in ("killed", "ddp"))
-    assert f"In {len(runs)} later runs, the medians were {own:.0f} % for plesio and {peer:.0f} % for DDP" in README
+    assert f"{len(runs)} runs, plesio kept a median of {own:.0f} % of its tokens, and DDP with restarts {peer:.0f}" in README
+    assert f"loss was at most {100 * max(run['killed']['loss_of_twin'] - 1 for run in runs):.0f} % higher" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
 
 
