@@ -189,3 +189,17 @@ def test_a_slot_needs_no_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
     assert StackFile().take() == ""
     with open(memory_file("probe"), "rb") as file:  # a full disk must not matter
         assert os.readlink(f"/proc/self/fd/{file.fileno()}").startswith("/memfd:") and not os.get_inheritable(file.fileno())
+
+
+def test_an_ending_slot_is_woken_until_its_task_has_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A signal that another thread has got does not interrupt the task's `time.sleep`."""
+    slot, sent = SlotProcess("w.0", (), 0, tmp_path / "log", lambda _: None), list[int]()
+    monkeypatch.setattr("plesio.pool.worker.slot_process.UNWIND_S", 1e6)
+    monkeypatch.setattr(slot, "signal", sent.append)
+    slot.status.begin(7)
+    slot.end(unwind=True)
+    sent.clear()
+    slot.end(unwind=True)
+    slot.status.begin(0)
+    slot.end(unwind=True)
+    assert sent == [signal.SIGUSR1]

@@ -186,6 +186,7 @@ class SlotProcess:
         if now_s < self._flush_s:
             if id := self.running:
                 self.stop_task(id, UNWIND_S)
+                self.signal(signal.SIGUSR1)  # again: while SIGTERM is pending, Linux gives this signal to another thread
         elif not self._killed[0]:
             self._killed, self._killed_s = (failures.LOST, "its worker ended"), now_s
             self.signal(open_files.END_SIGNAL)
