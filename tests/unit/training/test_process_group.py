@@ -252,6 +252,18 @@ def test_a_stopped_learner_is_named_and_ended_after_the_run(tmp_path: Path, monk
     assert said[0].startswith("guest is stopped") and "plesio ends guest in" in said[-1]
 
 
+@pytest.mark.parametrize(("is_finished", "is_gone"), [(True, True), (True, False), (False, True)])
+def test_a_learner_that_has_missed_the_end_hangs_once_the_coordinator_is_gone(
+    tmp_path: Path, is_finished: bool, is_gone: bool
+) -> None:
+    group = FakeGroup(tmp_path, ["missed", "saves"], "token", print)
+    rows = (m.LearnerStatus(*row, 1, 0, 0, 0, 0, 0, 0, 0) for row in (("missed", "silent"), ("saves", "done")))
+    group.status, group.status_s = msgspec.structs.replace(STATUS, learners=tuple(rows)), -1e9 if is_gone else 1e18
+    if is_finished:
+        group.finished.set()
+    assert group.unfinished() == {"missed": hangs.HANGS if is_finished and is_gone else "silent", "saves": "done"}
+
+
 @pytest.mark.parametrize(("signum", "later_s", "counts"), [("SIGTERM", 0.1, 0), ("SIGTERM", 2, 1), ("SIGINT", 0.1, 1)])
 def test_the_two_signals_of_timeout_count_as_one(tmp_path: Path, signum: str, later_s: float, counts: int) -> None:
     plan = Plan(spec=RunSpec(run="r", learners=1, schedule=Schedule.of(Sync())), run_dir=tmp_path, token="t")
