@@ -52,7 +52,7 @@ SCRIPT_MODULES = ("torch._dynamo", "plesio.training.learner.loop", "plesio.train
 WAITS_S = 1.0  # seconds between two checks for learners that keep the run waiting
 AFTER_RUN_S = 300.0  # after the run is finished: how long to wait for the end of the scripts
 COORDINATOR_GONE_S = 10.0  # after the run, a coordinator that sends no status for this long has ended
-HUNG_S = {hangs.HANGS: 20.0, hangs.STALLS: AFTER_RUN_S, hangs.PAUSES: math.inf}  # like AFTER_RUN_S, by a hung script's state
+HUNG_S = {hangs.HANGS: 20.0, hangs.STALLS: AFTER_RUN_S, hangs.PAUSES: math.inf}  # replaces AFTER_RUN_S for a hung script
 STOPPED_CHECKS = 50  # after the run, a script hangs if this many checks in a row, ten a second, find its process stopped
 
 
@@ -126,7 +126,7 @@ class ProcessGroup:
         return [c for c in self.children.values() if c.learner]
 
     def unfinished(self) -> dict[str, str]:
-        """Return the learners whose scripts have not ended, with their states. One that has missed the run's end hangs."""
+        """Return the state of each learner whose script runs. A learner that has missed the run's end counts as hung."""
         states = {x.name: x.state for x in self.status.learners} if self.status is not None else {}
         missed = "silent" if self.finished.is_set() and time.monotonic() - self.status_s > COORDINATOR_GONE_S else None
         return {x: hangs.HANGS if states.get(x, "") == missed else states.get(x, "") for x in self.running_scripts()}
