@@ -21,7 +21,7 @@ if sys.argv[1:] == ["check"]:
 
 run = plesio.join()
 torch.manual_seed(0)
-x = torch.randn(800, 10)
+x = torch.randn(3200, 10)  # enough steps for the synchronous warm-up, and for local rounds after it
 loader = DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size=16)
 model = fully_shard(torch.nn.Linear(10, 1))  # FSDP divides the rows, so the second rank gets none
 model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 import safetensors.torch
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from plesio.errors import CodecError, UserError
@@ -30,10 +30,9 @@ SPARSE = Layout(["w", "table"], [(3,), (10, 2)], torch.float32, sparse=["table"]
 
 
 @given(SHAPES, st.integers(1, 9), st.integers(5, 400))
+@example([(0, 10), (0,)], 2, 5)  # a rank to which FSDP has given no rows
 def test_the_fragments_of_any_model_contain_each_value_once(shapes: list[Any], count: int, most: int) -> None:
     layout = Layout(list(map(str, range(len(shapes)))), shapes, torch.float32)
-    if not layout.numel:
-        return
     values = torch.arange(float(layout.numel))
     tensors = [x.clone() for x in layout.views(values)]
     with mock.patch.object(flat, "RANGE_VALUES", most):

@@ -119,6 +119,8 @@ class Layout:
         if dense:
             edges = [0, *(self.starts[index + side] for index in self.sparse for side in (0, 1)), self.numel]
             spans = list(zip(edges[::2], edges[1::2], strict=True))
+        elif not self.numel:  # FSDP can leave a rank without any rows
+            return ()
         else:
             spans = self._cut(0, self.numel, fragment.of)
             spans = spans if fragment.index is None else [spans[fragment.index]]
