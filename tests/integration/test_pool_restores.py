@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -199,4 +200,21 @@ def test_an_ack_for_a_deleted_journal_leaves_a_new_message_with_the_same_name(tm
             new.nack()
             new.wait_settled(WAIT_S)
             assert queue.drain() == ["new"]
+            stack.close()
+
+
+def test_a_drain_that_outlasts_its_journal_returns_the_messages_of_both(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    with contextlib.ExitStack() as stack:
+        with pool(tmp_path, address) as client:
+            queue = stack.enter_context(plesio.connect(address, token_file=str(tmp_path / "token"))).queue("q")
+            client.queue("q").put("old").result(WAIT_S)
+            [old] = queue.get_many(1, WAIT_S)
+        shutil.rmtree(tmp_path / "pool")
+        with pool(tmp_path, address) as client:
+            client.queue("q").put("new").result(WAIT_S)
+            [new] = queue.get_many(1, WAIT_S)
+            old.id = new.id  # the ids are equal if the clients have connected in the same order
+            with mock.patch.object(queue, "get_many", side_effect=[[old], [new], []]):  # what a long wait would get
+                assert queue.drain() == ["old", "new"]
             stack.close()

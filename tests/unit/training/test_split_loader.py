@@ -546,6 +546,7 @@ def test_only_cycle_gets_a_warning_if_it_repeats_the_tracked_loader(
     repeat: Any, base: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     learner = Learner(Dealer(), 0, DataLoader(range(SAMPLES), 4), base=base)
-    for _ in itertools.islice(repeat(learner.loaders[0]), SAMPLES):
-        learner.train()
+    for _ in range(2):
+        for _ in itertools.islice(repeat(learner.loaders[0]), SAMPLES):
+            learner.train()
     assert capsys.readouterr().err.count("never trained again") == (repeat is itertools.cycle)

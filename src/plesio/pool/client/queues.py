@@ -315,22 +315,22 @@ class MessageQueue:
         If the connection is lost for some seconds during the call, another receiver can get the same messages.
         Raises TimeoutError if the pool does not answer.
         """
-        taken: dict[int, ReceivedMessage] = {}  # by id, because a message can arrive again after a reconnection
+        taken: dict[tuple[int, int], ReceivedMessage] = {}  # by journal and id; a reconnection can repeat a message
         try:
             # The last request waits for the pool's answer. So it gets messages that came late, or after an outage.
             while messages := self.get_many(DRAINED, timeout or 0) or (timeout and self.get_many(DRAINED, 0)):
                 for message in messages:
-                    taken[message.id], message.settled = message, True  # this call settles it in any case
+                    taken[message._first_term, message.id], message.settled = message, True  # this call settles it
             values = [message.value for message in taken.values()]
         except BaseException:
             with contextlib.suppress(PlesioError):  # the client may be closed
-                self._settle_drained(list(taken), ok=False)
+                self._settle_drained(taken.values(), ok=False)
             raise
-        self._settle_drained(list(taken), ok=True)
+        self._settle_drained(taken.values(), ok=True)
         return values
 
-    def _settle_drained(self, ids: list[int], ok: bool) -> None:
-        self._unsettled.difference_update(ids)
+    def _settle_drained(self, messages: Iterable[ReceivedMessage], ok: bool) -> None:
+        ids = [id for message in messages for id in message._mark_settled()]
         for start in range(0, len(ids), DRAINED):
             self._connection.consumer.settle(ids[start : start + DRAINED], ok, is_unread=True)
 

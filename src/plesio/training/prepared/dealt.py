@@ -150,7 +150,7 @@ class DealtLoader(PreparedLoader):
         self._review_last_pass()
         self._follow_cap()
         self._told_of_counter = self._told_of_counter or overruns.warn_of_counter(self._script)
-        if overruns.warn_of_cycle(self._script, self.pass_number, self.is_cycled) and self._script.late:
+        if overruns.warn_of_cycle(self._script, self.pass_number, self.is_cycled, self._warnings) and self._script.late:
             self._script.equal_parts, self._missed = True, 0  # `cycle` would repeat the single batch of a replayed epoch
         self._steps_before = self._script.engine.arrivals.steps, self._script.own_steps
         activity, ahead, self._counted = self._script.activity, 0, 0

@@ -16,6 +16,7 @@ from plesio.processes import logs
 from plesio.training.core.units import UnitId
 from plesio.training.prepared.order import has_own_epochs, is_in_order
 from plesio.training.prepared.place import is_for_loop
+from plesio.training.prepared.sampling.lengths import ReadingWarnings
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.protocol import NOT_TRAINED, TOO_LONG, TRAINED_TWICE, TRAINS_REST
 
@@ -158,10 +159,10 @@ def warn_of_rest(script: PreparedScript, loader: DataLoader[Any], batches: int) 
         logs.warn(OWN_EPOCHS)
 
 
-def warn_of_cycle(script: PreparedScript, pass_number: int, is_cycled: Callable[[], bool]) -> bool:
-    """Before a pass, warn if `cycle` repeats it. Return whether it has warned. The check is too slow for every pass."""
+def warn_of_cycle(script: PreparedScript, pass_number: int, is_cycled: Callable[[], bool], told: ReadingWarnings) -> bool:
+    """Before a pass, return whether `cycle` repeats it, and warn once. The check is too slow for every pass."""
     if found := (script.late or (script.learners > 1 and pass_number <= 2)) and is_cycled():
-        logs.warn(CYCLED)
+        told.warn_once(CYCLED)
     return found
 
 
