@@ -109,7 +109,9 @@ def place(found: Any) -> str:
 
 
 def text_of(found: Any) -> str:
-    return re.sub(r"(?m)^    ", "", inspect.cleandoc(found.__doc__ or "")).replace("*", "\\*")
+    """Return a docstring as Markdown. A star needs a backslash, except in code, where the backslash would be shown."""
+    text = re.sub(r"(?m)^    ", "", inspect.cleandoc(found.__doc__ or ""))
+    return re.sub(r"(`[^`]*`)|\*", lambda match: match[1] or "\\*", text)
 
 
 def pages() -> dict[str, str]:

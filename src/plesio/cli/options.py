@@ -52,7 +52,7 @@ _OR = "Default: the value in @plesio.task, or"
 TaskQueue = Annotated[str | None, typer.Option(help=f"The pool's queue in which a task waits. {_OR} `default`.")]
 PRIORITY_HELP = f"Tasks with a higher priority start earlier. {_OR} 0."
 TaskPriority = Annotated[int | None, typer.Option(help=PRIORITY_HELP, min=-MAX_PRIORITY, max=MAX_PRIORITY)]
-TaskTimeout = Annotated[float | None, typer.Option(help=f"Time limit of one attempt. {_OR} 0: no limit.", min=0)]
+TaskTimeout = Annotated[float | None, typer.Option(help=f"Seconds for one attempt; 0 is no limit. {_OR} 0.", min=0)]
 RETRIES_HELP = f"Number of retries for a task that raises or times out. {_OR} 0."
 TaskRetries = Annotated[int | None, typer.Option(help=RETRIES_HELP, min=0)]
 MemoryMb = Annotated[int, typer.Option(help="Kill a slot's process that uses more MiB than this. 0: no limit.", min=0)]

@@ -226,7 +226,7 @@ def resources(work_s: float, nodes: int, recovered_s: float = 0.0, overhead_s: f
 
 @_checked
 def transfer_s(count: float, size_bytes: float, bits_per_s: float) -> float:
-    """Return the time to send `count` values of `size_bytes` through a single server. Leaves out the latency.
+    """Return the time to send `count` values of `size_bytes` each through a single server. Leaves out the latency.
 
     Textbooks write t1 = NM/B.
     The bandwidth is in bits, not bytes: a million values of 4096 bytes take 0.328 s at 100 Gbit/s, not 0.041 s.
@@ -236,7 +236,7 @@ def transfer_s(count: float, size_bytes: float, bits_per_s: float) -> float:
 
 @_checked
 def synchronous_s(steps: int, count: float, size_bytes: float, bits_per_s: float) -> float:
-    """Return the time to transfer in synchronous steps, `steps * transfer_s(...)`. Leaves out computing and stragglers.
+    """Return the transfer time of `steps` synchronous steps, `steps * transfer_s(...)`, without computing or stragglers.
 
     Textbooks write t2 = S t1.
     """

@@ -202,7 +202,7 @@ def _skip_teardown(jobs: list[ProcessJob]) -> None:
 
 
 class StderrMuter:
-    """Mutes stderr when Python deletes this object, at the end. Otherwise Triton then lists its frozen objects as leaks.
+    """Mutes stderr when Python exits. Without this, Triton reports the objects that `gc.freeze` keeps alive as leaks.
 
     `gc.unfreeze` would prevent that, too. But it would delay the end of each child by seconds.
     """

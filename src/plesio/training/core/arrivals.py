@@ -248,10 +248,10 @@ class Arrivals(msgspec.Struct):
         return self._return_unmerged(made, self.roll_back, keep_work)
 
     def _return_unmerged(self, made: VersionMade, roll_back: e.RollBack, keep_work: bool) -> LoadVersion | RejoinRun:
-        """Load the state file that follows a roll-back. Deltas that were sent but not merged become unsent work again.
+        """Decide what to do with the state file after a roll-back. Deltas that were sent but not merged count as unsent.
 
-        If the coordinator has not received one of the learner's gradients, the learner must join again. The gradient
-        cannot be sent again after a roll-back, and its units become free only when the learner gets a new generation.
+        Other work cannot be sent again: a part of a unit, fragments, or a gradient that the coordinator has not received.
+        Then the learner must join again, because the units become free only when it gets a new generation.
         """
         unseen = [q for q in self.push_log.in_flight if q > roll_back.committed_seq and q not in roll_back.voided]
         late = [q for q in unseen if q <= self.last_gradient]

@@ -144,7 +144,7 @@ class SnapshotWritten(Stimulus, frozen=True):
 
 
 class PushTooLarge(Stimulus, frozen=True):
-    """The synchronizer has refused a push of this learner, because its values would destroy the model."""
+    """The synchronizer has refused a push: its values are too large, or it is a guest's, and its round was not merged."""
 
     learner: str
     generation: int

@@ -73,7 +73,7 @@ async def check_match(store: Store, run_dir: Path, say: Say) -> None:
         older = f"{journal} is older than the folder" if behind else f"the folder is older than {journal}"
         start = _best_start(await _histories(store, run_dir), files)[0].snapshot
         result = f"the run then continues from {start}, and repeats later data"
-        advice = f", or add --rewind: {result}" if start else "; --rewind finds no snapshot whose events are complete"
+        advice = f", or add --rewind: {result}" if start else "; --rewind finds no snapshot with all earlier events"
         raise UserError(
             f"the run's folder lacks {snapshot}, which {journal} names; probably {older}. Restore both from the "
             f"same time{advice}{_skipped(start, files)}"
@@ -90,7 +90,7 @@ async def rewind(store: Store, epoch: int, run_dir: Path, say: Say) -> None:
     state, kept = _best_start(rows, files)
     if not state.snapshot:
         raise UserError(
-            "--rewind finds no snapshot in the run's folder whose events are complete; restore the folder and the "
+            "--rewind finds no snapshot for which the run's folder has all earlier events; restore the folder and the "
             f"database from the same time, or start a new run{_skipped('', files)}"
         )
     # The next lineage must be new, so that no version gets the name of an abandoned one.

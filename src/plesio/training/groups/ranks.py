@@ -243,7 +243,10 @@ class Ranks:
         return self._terminated
 
     def _exchange_ends(self, may_give_up: bool, is_terminated: bool) -> bool:
-        """Return whether any rank has got SIGTERM. After a script's own handler, the others may be stuck in a collective."""
+        """Wait until the scripts of all ranks have ended, and return whether any rank has got SIGTERM.
+
+        `may_give_up`: restart the group if the wait is long, because other ranks may be stuck in a collective.
+        """
         all_ended = threading.Event()
 
         async def limit_wait() -> None:
@@ -289,7 +292,7 @@ current: Ranks | None = None  # the group of this process, after `enter`
 
 
 def _report_wait(text: str) -> None:
-    """Leave a line for the command that has started this process; see ProcessGroup.report_waits."""
+    """Write to a file what this rank waits for. The parent command prints it; see ProcessGroup.report_waits."""
     with contextlib.suppress(OSError):
         Path(os.environ[logs.LOG_VARIABLE] + ".waits").write_text(text)
 

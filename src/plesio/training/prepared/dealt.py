@@ -39,8 +39,8 @@ class DealtLoader(PreparedLoader):
     which learner trained them.
     If no batch is free at first, the script gets a batch that does not count: see `_untrained_batches`.
 
-    This works only if the loader ends the script's loop. Otherwise, passes have equal parts: each learner gets `len(loader)`
-    batches, and the next pass continues in the data where this one has ended. See docs/decisions/0016-ordinary-scripts.md.
+    If the script leaves its loop early, a pass is not an epoch. Passes then have equal parts: each learner gets the same
+    number of batches, and the next pass continues where this one has ended. See docs/decisions/0016-ordinary-scripts.md.
     """
 
     def __init__(self, loader: DataLoader[Any], script: PreparedScript) -> None:

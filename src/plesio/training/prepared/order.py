@@ -89,7 +89,10 @@ def samplers_of(loader: DataLoader[Any]) -> list[Any]:
 
 
 def shuffled_by_run(loader: DataLoader[Any]) -> list[Any]:
-    """Return the loader's DistributedSampler, if it has exactly one. Several ones may need different epochs."""
+    """Return [sampler] if the loader has exactly one DistributedSampler for a single replica; otherwise return [].
+
+    plesio sets this sampler's epoch to the run's. Several samplers might need different epochs.
+    """
     found = list(filter(only_shuffles, samplers_of(loader)))
     return found if len(found) == 1 else []
 
