@@ -11,10 +11,11 @@ from typing import Any
 
 class _Guard:
     # Python handles signals at the start of a Python function, and after a call of a C function, but not after `for`.
-    __slots__ = ("__exit__", "_acquisitions")
+    __slots__ = ("__exit__", "_acquisitions", "_is_owned")
 
     def __init__(self, lock: Any) -> None:
         self._acquisitions, self.__exit__ = iter(lock.acquire, None), lock.__exit__
+        self._is_owned = getattr(lock, "_is_owned", None)
 
     def __enter__(self) -> None:
         for _ in self._acquisitions:
@@ -24,6 +25,11 @@ class _Guard:
 def guarded(lock: Any) -> AbstractContextManager[object]:
     """Return a Lock or RLock for use in `with`. In Python 3.14, a signal can leave a bare lock held before the block."""
     return lock if sys.version_info >= (3, 15) else _Guard(lock)
+
+
+def is_held_here(lock: Any) -> bool:
+    """Return whether the calling thread holds this RLock, which may be `guarded`."""
+    return lock._is_owned()  # type: ignore[no-any-return]  # threading.Condition relies on this method, too
 
 
 class Wakeup:

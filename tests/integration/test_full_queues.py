@@ -13,7 +13,7 @@ import pytest
 import plesio
 from chaos.waiting import wait_for
 from plesio.errors import QueueFull, TaskFailed, UserError
-from plesio.pool.client import Client, connection, submitter
+from plesio.pool.client import Client, last_waits, submitter
 from plesio.pool.client.queues import MessageQueue
 
 WAIT_S = 150.0
@@ -153,7 +153,7 @@ def test_the_event_loop_goes_on_while_an_async_with_block_waits_for_its_messages
 def test_an_async_with_block_that_raises_does_not_wait_for_a_full_queue(
     client: Client, folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(connection, "CLOSE_S", 0.2)
+    monkeypatch.setattr(last_waits, "CLOSE_S", 0.2)
 
     async def main() -> None:
         async with plesio.connect(folder=folder) as producer:

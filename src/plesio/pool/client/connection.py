@@ -21,18 +21,20 @@ from plesio.pool import protocol as m
 from plesio.pool.client import forks
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
-from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, REWOUND, run_or_fail
+from plesio.pool.client.error_texts import CLOSED, CLOSES_LATER, IN_CALLBACK, IN_HANDLER, REWOUND, run_or_fail
+from plesio.pool.client.future import in_callback
+from plesio.pool.client.last_waits import CLOSE_S, wait_confirmed, wait_settled
 from plesio.pool.client.lock_calls import LockRequests
 from plesio.pool.client.map_results import cancel_abandoned
-from plesio.pool.client.notices import note_blocking, note_full_queue, note_lost, note_stranded, note_unacked, say
-from plesio.pool.client.requests import ANSWER_S, COMMANDS, OpenRequests
+from plesio.pool.client.notices import note_blocking, note_stranded, note_unacked, say
+from plesio.pool.client.requests import ANSWER_S, OpenRequests
 from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
 from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context
-from plesio.signal_safe import Wakeup, guarded
+from plesio.signal_safe import Wakeup, guarded, is_held_here
 from plesio.values import Shares
 from plesio.wire.blocking import BlockingChannel
 
@@ -41,7 +43,6 @@ PARK_S = 0.005  # after another thread has read the socket, the background threa
 READ_S = 0.25  # the longest time that one read of the socket waits for data
 QUICK_S = 0.05  # if a task waits longer than this for the pool, a spare slot may work in the meantime
 FIRST_S = 10.0  # how long `open` tries to connect; if the connection breaks later, the client tries without a limit
-CLOSE_S = 5.0  # how long `close` waits for the pool to confirm submitted tasks, acks and released locks
 
 
 class PoolConnection:
@@ -66,9 +67,10 @@ class PoolConnection:
         self._channel: BlockingChannel | None = None
         self._broken: BlockingChannel | None = None  # a broken channel; a thread without a timeout replaces it
         self.requests = OpenRequests(self, lambda: self.submitter.submissions.next_number)
-        self._error: PlesioError | None = None  # why this client cannot be used any more
+        self.error: PlesioError | None = None  # why this client cannot be used any more
         self.block_has_failed = False  # whether an exception has ended the client's `async with` block
-        self._sending = guarded(threading.Lock())  # held by the thread that sends submissions, so that they stay in order
+        self._closer: threading.Thread | None = None  # closes this client for a signal handler
+        self._sending = guarded(threading.RLock())  # held by the thread that sends, so that submissions stay in order
         self._reading = threading.RLock()  # held by the thread that reads the socket
         self._waiting: set[Wakeup] = set()  # one for each thread that waits while another one reads the socket
         self._read_s = 0.0  # when a thread other than the background thread last read the socket
@@ -101,36 +103,42 @@ class PoolConnection:
             forks.refuse_greenlets()
             with self._opening:
                 if self._must_open and not self._closed:
-                    self._error = None
+                    self.error = None
                     self.open()
                 self._must_open = False
 
     @property
     def is_usable(self) -> bool:
         """Whether `check` raises no error."""
-        return self._error is None and not self._closed
+        return self.error is None and not self._closed
 
     def check(self) -> None:
         """Raise an error if this client is closed, or cannot be used any more."""
-        if self._error is not None:
-            raise self._error
-        if self._closed:
+        if self.error is not None:
+            raise self.error
+        if self._closed or (self._closer is not None and self._closer is not threading.current_thread()):
             raise WireError(CLOSED)
+
+    def _is_interrupted(self) -> bool:
+        """Return whether the caller is a signal handler, and its thread was just changing this client's state."""
+        return any(map(is_held_here, (self._sending, self.submitter.lock, self.consumer.lock, self.locks.lock)))
 
     def flush(self) -> None:
         """Send all submitted tasks and released acks that were not sent yet."""
+        if self._is_interrupted():
+            raise UserError(IN_HANDLER)
         with self._sending:
             try:
                 messages, self._flushed_s = (*self.submitter.unsent(), *self.consumer.take_unsent()), time.perf_counter()
                 if messages:
                     self._send(messages)
-            except KeyboardInterrupt:  # messages may be lost; a new connection repeats them
+            except BaseException:  # from Ctrl-C or a signal handler; messages may be lost, and a new connection repeats them
                 self._broken = self._channel
                 raise
 
     def flush_soon(self) -> None:
         """Flush now, or a moment later if the last flush was less than BATCH_S ago, so that more tasks are sent together."""
-        if time.perf_counter() - self._flushed_s > BATCH_S:
+        if time.perf_counter() - self._flushed_s > BATCH_S and not self._is_interrupted():
             self.flush()
         elif not self._wake.is_set():
             self._wake.set()
@@ -143,7 +151,8 @@ class PoolConnection:
         """Flush, then send a message. If the connection breaks, this method does not send the message again."""
         self.ensure_open()
         self.flush()
-        self._send((message,))
+        with self._sending:
+            self._send((message,))
 
     def _send(self, messages: Iterable[msgspec.Struct]) -> None:
         if (channel := self._channel) is not None:
@@ -180,9 +189,9 @@ class PoolConnection:
         return True
 
     def refuse_in_callback(self) -> None:
-        """Raise UserError if the calling thread is in the middle of reading the socket, so that no answer can arrive."""
-        if self._reading._is_owned():  # type: ignore[attr-defined]  # threading.Condition relies on this method, too
-            raise UserError(IN_CALLBACK)
+        """Raise UserError if the calling thread is in the middle of another call, so that no answer can arrive."""
+        if is_held_here(self._reading) or self._is_interrupted():
+            raise UserError(IN_CALLBACK if in_callback() else IN_HANDLER)
 
     def note_waiting(self) -> None:
         """If a task uses this client, let a spare slot work while the task waits."""
@@ -198,9 +207,9 @@ class PoolConnection:
                     self._read(timeout_s, may_connect)
                 self._read_s = time.perf_counter()
                 return self._reading.release()
-        except BaseException as error:
-            if self._reading._is_owned():  # type: ignore[attr-defined]
-                self._broken = self._channel if isinstance(error, KeyboardInterrupt) else self._broken  # see `flush`
+        except BaseException:
+            if is_held_here(self._reading):
+                self._broken = self._channel  # see `flush`
                 self._reading.release()
             raise
         received = Wakeup()
@@ -235,7 +244,7 @@ class PoolConnection:
                 self._wake.wait(QUICK_S if long_wait else PARK_S)  # many waiting tasks must not keep a core busy
                 continue
             try:
-                if self._error is None:
+                if self.error is None:
                     self._read(PARK_S if self._waiting else 0.02, may_connect=True)
                 else:
                     time.sleep(0.02)
@@ -243,7 +252,7 @@ class PoolConnection:
                 self._reading.release()
 
     def _say_if_stalled(self) -> None:
-        if not self.submitter.submissions.unconfirmed or self._error is not None:
+        if not self.submitter.submissions.unconfirmed or self.error is not None:
             self._heard_s = time.monotonic()
         elif time.monotonic() - self._heard_s > WARN_S:
             self._heard_s = float("inf")
@@ -328,49 +337,22 @@ class PoolConnection:
         holds = self.consumer.messages.unsettled()
         return s.ClientUp(self._session, holds, self.address.in_task, self._resubmit, self._term, self._seen)
 
-    def wait_settled(self) -> None:
-        """Wait until the pool has confirmed all commands, acks and released locks. Give up after CLOSE_S."""
-        with contextlib.suppress(PlesioError):
-            self.wait_until(self._is_settled, CLOSE_S)
-
-    def _is_settled(self) -> bool:
-        return not (self.consumer.messages.settling() or self.locks.unsettled() or self.requests.unconfirmed())
-
-    def wait_confirmed(self) -> None:
-        """Wait until the pool has confirmed all submitted tasks, commands, acks and released locks.
-
-        Give up after CLOSE_S, unless the pool keeps answering that a queue is full, and the program has not failed.
-        """
-        cancel_abandoned(self.submitter)
-        submissions, said = self.submitter.submissions, False
-
-        def confirmed() -> bool:
-            return not submissions.unconfirmed and self._is_settled()
-
-        try:
-            with contextlib.suppress(PlesioError):
-                seen = submissions.postponements
-                while not self.wait_until(confirmed, CLOSE_S) and not (self.block_has_failed or forks.program_has_failed()):
-                    if seen == (seen := submissions.postponements) and not submissions.has_postponed:
-                        break
-                    if not said:
-                        said = True
-                        note_full_queue(submissions.unconfirmed)
-        finally:
-            note_lost(COMMANDS if self.requests.unconfirmed() else "", submissions.unconfirmed, self._error)
-
     def close(self, keep_results: bool = False) -> None:
         """Release all locks, wait for the pool's confirmations, requeue unsettled messages, and disconnect."""
         if self._closed:
             return
+        if self._is_interrupted() or (is_held_here(self._reading) and not in_callback()):
+            return self._close_after_handler(keep_results)
+        if self._closer is not None and self._closer is not threading.current_thread():
+            return self._closer.join()
         atexit.unregister(self.close)
         self.flush()
         self.locks.close()
-        self.wait_confirmed()
+        wait_confirmed(self)
         if self.is_usable and (unacked := self.consumer.requeue_all()):
             if not self.block_has_failed:
                 note_unacked(unacked)
-            self.wait_settled()
+            wait_settled(self)
         if self.address.embedded and self.is_usable and not self._must_open:
             note_stranded(self.ask, self.block_has_failed)
         self.submitter.print_refusals()
@@ -388,8 +370,16 @@ class PoolConnection:
         self._end_all(WireError(CLOSED))
         self.submitter.failures.close(quiet=keep_results or self.block_has_failed)
 
+    def _close_after_handler(self, keep_results: bool) -> None:
+        """Close in a thread, which goes on when the interrupted call has freed its locks. Python's exit waits for it."""
+        if self._closer is None:
+            self._closer = threading.Thread(target=self.close, args=(keep_results,), name="plesio-close", daemon=False)
+            self._closer.start()
+            if self.submitter.submissions.unconfirmed:
+                say(CLOSES_LATER)
+
     def _fail(self, error: PlesioError) -> None:
-        self._error = error
+        self.error = error
         self._end_all(error)
 
     def _end_all(self, error: PlesioError) -> None:

@@ -49,7 +49,7 @@ class MessageConsumer:
         self._sources: set[str] = set()  # the queues and topics that this client reads
         self._late = LateAnswers()
         self._full_s = 0.0  # when `due` last found deferred acks while a queue was full
-        self._lock = guarded(threading.RLock())  # guards `messages`, `_late`, `_unsent` and `_wake`
+        self.lock = guarded(threading.RLock())  # guards `messages`, `_late`, `_unsent` and `_wake`
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
 
     @property
@@ -67,7 +67,7 @@ class MessageConsumer:
         check_timeout(timeout)
         self._link.ensure_open()
         self._link.refuse_in_callback()
-        with self._lock:
+        with self.lock:
             request = self._request(queue, count, hold_s)
         try:
             self._link.send(request)
@@ -86,7 +86,7 @@ class MessageConsumer:
         check_timeout(timeout)
         loop, arrived, began_s = asyncio.get_running_loop(), asyncio.Event(), time.monotonic()
         self._link.ensure_open()
-        with self._lock:
+        with self.lock:
             self._link.check()
             request = self._request(queue, count, hold_s)
             self._wake[request.number] = lambda: in_loop(loop, arrived.set)
@@ -100,7 +100,7 @@ class MessageConsumer:
                     await self._link.requests.round_trip_async(extra_s, outlasts_delivery=True)
             self._link.check()
         except BaseException:
-            with self._lock:
+            with self.lock:
                 self._late.cancel(request.number, queue, began_s, time.monotonic())
             self._end(request.number, keep=False)
             raise
@@ -116,7 +116,7 @@ class MessageConsumer:
 
     def _extra_s(self, request: TakeMessages, timeout: float | None) -> float:
         is_receiving = self._link.is_receiving()
-        with self._lock:
+        with self.lock:
             if timeout is not None and not self.messages.arrived(request.number):
                 return self._late.expire(request.number, request.queue, timeout, time.monotonic(), is_receiving)
             self._late.add_timely(request.queue)
@@ -124,7 +124,7 @@ class MessageConsumer:
 
     def _end(self, number: int, keep: bool = True) -> e.DeliverMessages | None:
         """End a request. Return its messages, or None if none have arrived. With keep=False, also requeue them."""
-        with self._lock:
+        with self.lock:
             self._wake.pop(number, None)
             delivered, withdrawal = self.messages.end_request(number)
         if withdrawal is not None:
@@ -138,7 +138,7 @@ class MessageConsumer:
 
         `is_unread`: the program has not seen the messages. Then an ack is not deferred, and a nack counts no attempt.
         """
-        with self._lock:
+        with self.lock:
             settlement = self.messages.settle(ids, ok, delay_s, is_unread)
             is_deferred = not is_unread and self.messages.defer(settlement)
         if is_deferred:
@@ -155,22 +155,22 @@ class MessageConsumer:
         """
         if self.messages.has_unsettled:
             _last_sender.set(sender := _sender())
-            with self._lock:
+            with self.lock:
                 self.messages.add_submission(id, NOBODY if queue in self._sources else sender)
 
     def answer_submissions(self, ids: Sequence[int]) -> bool:
         """Release the acks that have waited for these submissions. Return whether the caller must flush, to send them."""
-        with self._lock:
+        with self.lock:
             self._unsent += self.messages.answer_submissions(ids)
             return bool(self._unsent)
 
     def take_unsent(self) -> list[msgspec.Struct]:
-        with self._lock:
+        with self.lock:
             acks, self._unsent = self._unsent, []
         return acks
 
     def lose_submissions(self) -> None:
-        with self._lock:
+        with self.lock:
             self.messages.lose_submissions()
 
     def note_dropped(self, id: int) -> None:
@@ -182,7 +182,7 @@ class MessageConsumer:
 
     def settle_for_other(self, queue: str, id: int, ok: bool, delay_s: float, timeout: float) -> None:
         """Settle a message that another host's HTTP server has taken, and wait. Raises TimeoutError, LeaseLost."""
-        with self._lock:
+        with self.lock:
             settlement = self.messages.settle((id,), ok, delay_s, others_queue=queue)
         self._link.send(settlement)
         try:
@@ -192,7 +192,7 @@ class MessageConsumer:
 
     def requeue_all(self) -> int:
         """Requeue the received messages that the program has neither acked nor nacked. Return their number."""
-        with self._lock:
+        with self.lock:
             ids = self.messages.held()
         if ids:
             self.settle(ids, False)
@@ -222,7 +222,7 @@ class MessageConsumer:
         Waiting for other senders could deadlock, because they may need room in a queue that the caller empties.
         """
         on_loop = context.in_coroutine()
-        with self._lock:
+        with self.lock:
             own = self.messages.needed_by(number, (_sender(), 0 if on_loop else _last_sender.get()))
         until_s = time.monotonic() + ALIVE_S if on_loop and timeout is None else math.inf
         unanswered = self.messages.submissions
@@ -234,14 +234,14 @@ class MessageConsumer:
             raise TimeoutError(f"within {timeout:g} s, the pool did not store the tasks or messages for which the ack waits")
         if not is_answered():  # the full queue's receiver may need this event loop
             raise UserError(ACK_BLOCKS_LOOP)
-        with self._lock:
+        with self.lock:
             self._unsent += self.messages.release(number)
         self._link.flush()
 
     # -- called by the connection
 
     def begin(self, first_term: int) -> None:
-        with self._lock:
+        with self.lock:
             self.messages.begin(first_term)
 
     def due(self, now_s: float) -> Sequence[msgspec.Struct]:
@@ -249,18 +249,18 @@ class MessageConsumer:
         if not self.messages.deferred or now_s < self._full_s + ALIVE_S:
             return ()
         self._full_s = now_s
-        with self._lock:
+        with self.lock:
             return self.messages.heartbeats()
 
     def resend(self) -> list[msgspec.Struct]:
         """Return the messages that a new connection sends first: unconfirmed acks and nacks, and unanswered requests."""
-        with self._lock:
+        with self.lock:
             return [*self.messages.resend()]
 
     def receive(self, message: Any) -> bool:
         """Handle a message from the pool if it is about message queues. Return whether it was handled."""
         if isinstance(message, e.DeliverMessages):
-            with self._lock:
+            with self.lock:
                 unwanted = self.messages.receive(message)
                 wake = self._wake.get(message.number)
                 starved = self._late.add_answer(message.number, time.monotonic())
@@ -271,7 +271,7 @@ class MessageConsumer:
             if unwanted is not None:
                 self._link.send(unwanted)
         elif isinstance(message, e.ConfirmSettled):
-            with self._lock:
+            with self.lock:
                 self.messages.confirm(message)
         else:
             return False
@@ -279,6 +279,6 @@ class MessageConsumer:
 
     def end_all(self) -> None:
         """Wake all waiting coroutines, because the client has ended. They then raise the client's error."""
-        with self._lock:
+        with self.lock:
             for wake in self._wake.values():
                 wake()

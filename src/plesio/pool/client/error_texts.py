@@ -25,8 +25,16 @@ NOT_A_KEY = (
     "the option key must be a text, not {!r}; write key=str(...), or give the function a key with kwargs={{'key': ...}}"
 )
 IN_CALLBACK = (
-    "a callback or a signal handler cannot wait for the pool, because it interrupts the thread that receives the pool's "
-    "answers; make this call in another thread, for example with ThreadPoolExecutor.submit"
+    "a callback cannot wait for the pool, because it interrupts the thread that receives the pool's answers; make this "
+    "call in another thread, for example with ThreadPoolExecutor.submit"
+)
+IN_HANDLER = (
+    "a signal handler cannot use the pool now, because it has interrupted another call of this client; in the handler, "
+    "only set a flag, or call sys.exit(), and make this call afterwards, for example in `finally`"
+)
+CLOSES_LATER = (
+    "the client closes after the signal handler has ended; if the handler calls os._exit, the last tasks and messages can "
+    "be lost, so use sys.exit"
 )
 FULL = "a queue is full; `plesio queue ls` shows which one"
 SILENT = "check that the pool runs at {}, and see its output; the client sends them when the pool answers"

@@ -8,6 +8,7 @@ import threading
 from plesio.pool.client.client import Client
 from plesio.pool.client.connection import PoolConnection
 from plesio.pool.client.dial import Address
+from plesio.pool.client.last_waits import wait_confirmed, wait_settled
 from plesio.pool.client.notices import note_unacked
 from plesio.pool.segments import shares_in
 from plesio.pool.worker import context
@@ -44,9 +45,9 @@ class TaskClient(Client):
         if not waits:
             return
         if context.in_coroutine():  # a full queue must not block the event loop; the task's end waits for its messages
-            self._connection.wait_settled()
+            wait_settled(self._connection)
         else:
-            self._connection.wait_confirmed()
+            wait_confirmed(self._connection)
 
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         self.__exit__(kind)

@@ -125,7 +125,7 @@ class LockRequests:
         """Begin without requests. A forked process calls this again, so that its inherited locks and counters work."""
         self._requests = ClientLocks(session)
         self._late = LateAnswers()
-        self._lock = guarded(threading.Lock())  # for `_requests`, `_late` and `_wake`; acquire no other lock inside it
+        self.lock = guarded(threading.RLock())  # for `_requests`, `_late` and `_wake`; acquire no other lock inside it
         self._wake: dict[int, Callable[[], object]] = {}  # by request number: wakes the coroutine that made the request
         self._unreported: dict[int, tuple[float, LockRequest]] = {}  # by request number: (when its notice is due, request)
         self._asked_s = math.inf  # when the client sent its oldest unanswered query; inf: none, or the user was told
@@ -149,7 +149,7 @@ class LockRequests:
         check_timeout(timeout)
         self._link.ensure_open()
         self.refuse_in_callback()  # before the request changes anything
-        with self._lock:
+        with self.lock:
             self._link.check()
             request = self._begin(make)
         try:
@@ -168,7 +168,7 @@ class LockRequests:
         check_timeout(timeout)
         loop, arrived, began_s = asyncio.get_running_loop(), asyncio.Event(), time.monotonic()
         self._link.ensure_open()
-        with self._lock:
+        with self.lock:
             self._link.check()
             request = self._begin(make)
             self._wake[request.number] = lambda: in_loop(loop, arrived.set)
@@ -181,7 +181,7 @@ class LockRequests:
             elif extra_s := self._extra_s(request, timeout):
                 await self._link.requests.round_trip_async(extra_s, outlasts_delivery=False)
         except BaseException:
-            with self._lock:
+            with self.lock:
                 self._late.cancel(request.number, _subject(request), began_s, time.monotonic())
             self._give_up(request.number)
             raise
@@ -199,7 +199,7 @@ class LockRequests:
 
     def _extra_s(self, request: LockRequest, timeout: float | None) -> float:
         subject = _subject(request)
-        with self._lock:
+        with self.lock:
             if timeout is not None and not self._requests.arrived(request.number):
                 return self._late.expire(request.number, subject, timeout, time.monotonic())
             self._late.add_timely(subject)
@@ -210,7 +210,7 @@ class LockRequests:
         return isinstance(request, Acquire) and request.kind == BARRIER and not self._requests.arrived(request.number)
 
     def _end(self, request: LockRequest, timeout: float | None) -> Outcome:
-        with self._lock:
+        with self.lock:
             self._wake.pop(request.number, None)
             self._unreported.pop(request.number, None)
             self._at_barriers.pop(request.number, None)
@@ -228,7 +228,7 @@ class LockRequests:
         return outcome
 
     def _give_up(self, number: int) -> None:
-        with self._lock:
+        with self.lock:
             self._wake.pop(number, None)
             self._unreported.pop(number, None)
             self._at_barriers.pop(number, None)
@@ -238,7 +238,7 @@ class LockRequests:
 
     def abandon(self, number: int) -> None:
         """Release the lock of this request, after Ctrl-C has interrupted its acquisition or its release at any point."""
-        with self._lock:
+        with self.lock:
             release = self._requests.abandon(number)
             self._unreported.pop(number, None)
         self._link.send(release)
@@ -246,7 +246,7 @@ class LockRequests:
     def _withdraw_failed(self) -> None:
         """End the waits of failed tasks at barriers. Otherwise a thread that runs on could pass in place of the retry."""
         for number in [number for number, execution in self._at_barriers.copy().items() if execution.has_failed]:
-            with self._lock:
+            with self.lock:
                 release, wake = self._requests.withdraw(number, TASK_ENDED), self._wake.get(number)
             if release is not None:
                 self._link.send(release)
@@ -262,7 +262,7 @@ class LockRequests:
     def receive(self, message: Any) -> bool:
         """Handle a message if it is about locks, counters, barriers or events. Return whether it was handled."""
         if isinstance(message, (e.GrantLock, e.SendReply, e.RejectRequest)):
-            with self._lock:
+            with self.lock:
                 release = self._requests.receive(message)
                 wake = self._wake.get(message.number)
                 self._unreported.pop(message.number, None)
@@ -274,11 +274,11 @@ class LockRequests:
             if release is not None:
                 self._link.send(release)
         elif isinstance(message, e.ExpireLeases):
-            with self._lock:
+            with self.lock:
                 waits = self._requests.expire()
             self._send(waits)
         elif isinstance(message, QueryReply) and message.number < HOLDERS:
-            with self._lock:
+            with self.lock:
                 self._asked_s, is_current = math.inf, self._is_current(HOLDERS - message.number, time.monotonic())
             if is_current and not message.error and (text := msgspec.json.decode(message.body)):
                 say(text)
@@ -305,7 +305,7 @@ class LockRequests:
     def renew(self, now_s: float) -> None:
         """Send the periodic messages that are due: they renew the lease of this client's locks, and acknowledge replies."""
         self._withdraw_failed()
-        with self._lock:
+        with self.lock:
             due = self._requests.due(now_s)
             late = self._late_requests(now_s)
             self._unreported.update({number: (now_s + AGAIN_S, request) for number, request in late.items()})
@@ -320,13 +320,13 @@ class LockRequests:
 
     def resend(self) -> list[msgspec.Struct]:
         """Return what a new connection sends first: an acknowledgement of replies, and all unanswered requests."""
-        with self._lock:
+        with self.lock:
             self._asked_s = math.inf  # the queries were lost with the old connection
             return [*self._requests.resend()]
 
     def release_all(self, among: set[int] | None = None) -> None:
         """Release all locks that this client holds. `among`: see ClientLocks.release_all."""
-        with self._lock:
+        with self.lock:
             releases = self._requests.release_all(among)
         self._send(releases)
 
@@ -337,18 +337,18 @@ class LockRequests:
 
     def unsettled(self) -> bool:
         """Return whether the pool must still confirm the release of a lock."""
-        with self._lock:
+        with self.lock:
             return self._requests.is_releasing()
 
     def interrupt(self, reason: str) -> None:
         """Forget all locks. The open calls raise LeaseLost with this reason. If none is open, the next call does."""
-        with self._lock:
+        with self.lock:
             self._interruption = reason if self._requests.is_between_calls() else ""
             self._forget(reason)
 
     def end_all(self, reason: str) -> None:
         """End all open requests with an error that states this reason, because the pool will not reply."""
-        with self._lock:
+        with self.lock:
             self._forget(reason)
 
     def _forget(self, reason: str) -> None:

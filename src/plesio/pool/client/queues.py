@@ -308,8 +308,9 @@ class MessageQueue:
         self.set(paused=paused)
 
     def drain(self, timeout: float | None = None) -> list[Any]:
-        """Take and acknowledge all messages in the queue. Return their values.
+        """Take and acknowledge all messages that the queue delivers now. Return their values.
 
+        A paused queue delivers none, and a queue with `rate_per_s` only some. Delayed messages stay, too.
         `timeout`: wait this many seconds for another message before the call returns; None: do not wait.
         The acks come last. So if Ctrl-C or an error ends the wait, the messages return to the queue.
         If the connection is lost for some seconds during the call, another receiver can get the same messages.

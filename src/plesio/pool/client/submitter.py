@@ -14,7 +14,7 @@ from plesio.deferred import check_ran
 from plesio.errors import PlesioError, QueueFull, TaskFailed, UserError
 from plesio.pool.client import forks, lock_calls, notices
 from plesio.pool.client.consumer import MessageConsumer
-from plesio.pool.client.error_texts import BLOCKS_LOOP, FULL, SILENT, TOO_MANY
+from plesio.pool.client.error_texts import BLOCKS_LOOP, FULL, IN_HANDLER, SILENT, TOO_MANY
 from plesio.pool.client.future import DueCallbacks, Future, followed, in_callback
 from plesio.pool.client.link import Link
 from plesio.pool.client.refusals import UnreadRefusal, UnreadRefusals, describe_group, independent_threads
@@ -26,7 +26,7 @@ from plesio.pool.core.options import Recipe, check_timeout, name_of
 from plesio.pool.core.postponed import TOO_EARLY
 from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context, submitted
-from plesio.signal_safe import guarded
+from plesio.signal_safe import guarded, is_held_here
 
 MAX_UNCONFIRMED = 50_000  # how many submitted tasks may wait for the pool's answer; if there are more, `submit` waits
 MAX_RECIPES = 10_000  # how many recipes `intern` remembers
@@ -46,7 +46,7 @@ class TaskSubmitter:
         self.refusals, self.failures = UnreadRefusals(), UnreadFailures()
         self._link, self._session, self._resubmit = link, session, resubmit
         self.first_term = 0  # see WelcomeClient; 0: not known
-        self._lock = guarded(threading.RLock())  # guards `submissions`, `_futures`, `_on_durable` and `_by_task`
+        self.lock = guarded(threading.RLock())  # guards `submissions`, `_futures`, `_on_durable` and `_by_task`
         self._futures: dict[int, Future] = {}  # futures of tasks that have not ended, by task id
         self._on_durable: dict[int, Callable[[], object]] = {}  # task id -> the `on_durable` of Client.submit
         self._due = DueCallbacks()
@@ -64,7 +64,7 @@ class TaskSubmitter:
     def leave_to_parent(self) -> None:
         """In a forked process, end the unfinished futures with an error. The tasks and the parent's futures go on."""
         mend = "wait for its results before the fork, or submit it in this process"
-        self.inherited, self._lock = forks.inherited("this unfinished task or map", mend), guarded(threading.RLock())
+        self.inherited, self.lock = forks.inherited("this unfinished task or map", mend), guarded(threading.RLock())
         futures, self._futures, self._due = self._futures, {}, DueCallbacks()
         for future in futures.values():
             future.leave_to_parent(self.inherited)
@@ -89,9 +89,11 @@ class TaskSubmitter:
         """Give a task an id and send it soon. `needs`: ids of tasks whose results are its arguments. See Client.submit."""
         if not self.submissions.number:
             self._link.ensure_open()
+        if is_held_here(self.lock):
+            raise UserError(IN_HANDLER)
         if self.submissions.unconfirmed > MAX_UNCONFIRMED or self.submissions.has_postponed:
             self._wait_for_room(recipe, args, needs, block)
-        with self._lock:
+        with self.lock:
             self._link.check()
             for needed in inputs:
                 needed.check_journal(self.first_term)
@@ -132,7 +134,7 @@ class TaskSubmitter:
         """Wait until a condition on `submissions` is true, and return whether it is. With block=False, only check it."""
 
         def is_true() -> bool:
-            with self._lock:
+            with self.lock:
                 return condition()
 
         if (done := is_true()) or not block:
@@ -154,12 +156,12 @@ class TaskSubmitter:
         """Wait until the pool has accepted or refused the tasks for which this thread is responsible. See Client.flush."""
         check_timeout(timeout)
         waiting, thread = self.submissions, threading.get_ident()
-        with self._lock:
+        with self.lock:
             others = independent_threads() if thread in self._unflushed else set()
             ids = sorted(id for id in waiting.unconfirmed_ids() if self._in_slot or self._thread_of(id) not in others)
         self._link.flush()
         if not self._wait(lambda: not waiting.any_unconfirmed(ids), timeout=timeout):
-            with self._lock:
+            with self.lock:
                 count = len(set(ids).intersection(waiting.unconfirmed_ids()))
             why = FULL if waiting.has_postponed else SILENT.format(self._link.address)
             raise TimeoutError(f"the pool did not accept {count} tasks or messages within {timeout:g} s; {why}")
@@ -172,13 +174,13 @@ class TaskSubmitter:
 
     def print_refusals(self) -> None:
         """Print the refusals that the program has not learned of."""
-        with self._lock:  # another thread may still be recording the last refusal
+        with self.lock:  # another thread may still be recording the last refusal
             self.refusals.print_due(float("inf"))
 
     def follow(self, ids: Sequence[int]) -> list[Future]:
         """Return the futures of the tasks with these ids. Any client may have submitted them."""
         self._link.ensure_open()
-        with self._lock:
+        with self.lock:
             self.named.update(self._futures.keys() & ids)
             futures = [self._futures.setdefault(id, followed(self, id, self.submissions.number)) for id in ids]
         self._link.send(s.AwaitTasks(self._session, tuple(ids)))
@@ -187,7 +189,7 @@ class TaskSubmitter:
     def cancel(self, ids: Sequence[int]) -> None:
         """Cancel these tasks, except those that have ended."""
         if ids and self.inherited is None:  # a forked process must not cancel its parent's map when it drops the iterator
-            with self._lock:
+            with self.lock:
                 for future in filter(None, map(self._futures.get, ids)):
                     future.thread = 0
                 self.refusals.forget(ids)
@@ -238,12 +240,12 @@ class TaskSubmitter:
     @property
     def is_awaited(self) -> bool:
         """Whether the program waits for a future without reading the connection, for example in a coroutine."""
-        with self._lock:
+        with self.lock:
             return any(map(Future.has_waiters, self._futures.values()))
 
     def add_callback(self, future: Future, callback: Callable[[Future], object]) -> None:
         """Call `callback(future)` when the future's task ends, or immediately if it has ended."""
-        with self._lock:
+        with self.lock:
             if pending := not future.done():
                 future.callbacks = (*future.callbacks, callback)
         if pending:
@@ -253,7 +255,7 @@ class TaskSubmitter:
 
     def remove_callbacks(self, future: Future, matches: Callable[[object], bool]) -> None:
         """Remove the matching callbacks of a future whose task has not ended."""
-        with self._lock:
+        with self.lock:
             if not future.done():
                 future.callbacks = tuple(callback for callback in future.callbacks if not matches(callback))
 
@@ -271,7 +273,7 @@ class TaskSubmitter:
 
     def unsent(self) -> Sequence[msgspec.Struct]:
         """Return the messages that submit new tasks, and that tell the pool which results this client no longer needs."""
-        with self._lock:
+        with self.lock:
             groups = self.submissions.take_unsent()
         if not self.must_release:
             return groups
@@ -283,18 +285,18 @@ class TaskSubmitter:
 
     def due(self) -> Sequence[msgspec.Struct]:
         """Return the messages that are due now: they resubmit the tasks that a full queue has refused."""
-        with self._lock:
+        with self.lock:
             return [*self.submissions.with_cancellations(self.submissions.take_due(time.monotonic()))]
 
     def begin(self, welcome: e.WelcomeClient) -> None:
         """Name new tasks as the pool's first message on a connection says."""
-        with self._lock:
+        with self.lock:
             self.submissions.begin(welcome.client, welcome.task_offset)
         self._consumer.begin(welcome.first_term)
 
     def resend(self) -> list[msgspec.Struct]:
         """Return what a new connection sends first: unconfirmed tasks, and a request for the results of accepted tasks."""
-        with self._lock:
+        with self.lock:
             awaited = tuple(sorted(set(self._futures).difference(self.submissions.unconfirmed_ids())))
             messages: list[msgspec.Struct] = [*self.submissions.with_cancellations(self.submissions.resend())]
             return [*messages, s.AwaitTasks(self._session, awaited)] if awaited else messages
@@ -302,7 +304,7 @@ class TaskSubmitter:
     def receive(self, message: Any) -> bool:
         """Handle a message from the pool if it is about submitted tasks or messages. Return whether it was handled."""
         is_handled = True
-        with self._lock:
+        with self.lock:
             if isinstance(message, e.SendResults):
                 self._succeed(message)
             elif isinstance(message, e.SendFailure):
@@ -372,7 +374,7 @@ class TaskSubmitter:
 
     def drop_unconfirmed(self, error: PlesioError) -> None:
         """Count all unconfirmed tasks as refused, because the pool no longer knows this client."""
-        with self._lock:
+        with self.lock:
             for future in filter(None, map(self._futures.get, self.submissions.unconfirmed_ids())):
                 self._keep_refusal(future, error, "a task or message")
             self._consumer.lose_submissions()
@@ -387,7 +389,7 @@ class TaskSubmitter:
 
     def end_all(self, error: PlesioError) -> None:
         """End all futures with this error, because the pool will not send the results of their tasks."""
-        with self._lock:
+        with self.lock:
             futures, self._futures = [*self._futures.values()], {}
             self._count_answered([*self._by_task], str(error))
             for future in futures:

@@ -1,0 +1,51 @@
+"""How a client that closes waits for the pool's last confirmations."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+from plesio.errors import PlesioError
+from plesio.pool.client import forks
+from plesio.pool.client.map_results import cancel_abandoned
+from plesio.pool.client.notices import note_full_queue, note_lost
+from plesio.pool.client.requests import COMMANDS
+
+if TYPE_CHECKING:
+    from plesio.pool.client.connection import PoolConnection
+
+CLOSE_S = 5.0  # how long `close` waits for the pool to confirm submitted tasks, acks and released locks
+
+
+def wait_settled(link: PoolConnection) -> None:
+    """Wait until the pool has confirmed all commands, acks and released locks. Give up after CLOSE_S."""
+    with contextlib.suppress(PlesioError):
+        link.wait_until(lambda: _is_settled(link), CLOSE_S)
+
+
+def _is_settled(link: PoolConnection) -> bool:
+    return not (link.consumer.messages.settling() or link.locks.unsettled() or link.requests.unconfirmed())
+
+
+def wait_confirmed(link: PoolConnection) -> None:
+    """Wait until the pool has confirmed all submitted tasks, commands, acks and released locks.
+
+    Give up after CLOSE_S, unless the pool keeps answering that a queue is full, and the program has not failed.
+    """
+    cancel_abandoned(link.submitter)
+    submissions, said = link.submitter.submissions, False
+
+    def confirmed() -> bool:
+        return not submissions.unconfirmed and _is_settled(link)
+
+    try:
+        with contextlib.suppress(PlesioError):
+            seen = submissions.postponements
+            while not link.wait_until(confirmed, CLOSE_S) and not (link.block_has_failed or forks.program_has_failed()):
+                if seen == (seen := submissions.postponements) and not submissions.has_postponed:
+                    break
+                if not said:
+                    said = True
+                    note_full_queue(submissions.unconfirmed)
+    finally:
+        note_lost(COMMANDS if link.requests.unconfirmed() else "", submissions.unconfirmed, link.error)
