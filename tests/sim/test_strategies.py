@@ -246,6 +246,12 @@ def test_a_radial_merge_keeps_the_length_that_a_mean_loses(learners: int) -> Non
     assert same(merged[1], deltas[:, 1].mean(0)) and float(merged[1].norm()) == pytest.approx(100 / learners**0.5, rel=0.03)
 
 
+@pytest.mark.parametrize(("dtype", "value"), [(torch.float32, 1e-40), (torch.float16, 1e-7)])
+def test_a_radial_merge_takes_a_delta_that_is_nearly_zero(dtype: torch.dtype, value: float) -> None:
+    delta = torch.full((1,), value, dtype=dtype)
+    assert torch.equal(outer.radial_mean([(delta, 1.0)], [1], [False]), delta)
+
+
 def test_the_learners_of_one_region_are_an_asynchronous_parameter_server_for_deltas() -> None:
     tape = Tape("sync", (0.1,), 1)
     learners = [Replica(*tape._make(), None) for _ in range(3)]

@@ -86,12 +86,17 @@ def radial_mean(deltas: Iterable[tuple[Tensor, float]], sizes: list[int], plain:
         for index, (own, sums) in enumerate(zip(torch.split(delta, sizes), torch.split(total, sizes), strict=True)):
             length = float(own.norm())
             lengths[index] += factor * length
-            sums.add_(own, alpha=factor if plain[index] or not length else factor / length)
+            sums.add_(own, alpha=factor if plain[index] or not _can_scale(own, factor, length) else factor / length)
     assert total is not None
     for sums, length, is_plain in zip(torch.split(total, sizes), lengths, plain, strict=True):
-        if not is_plain and (norm := float(sums.norm())):
+        if not is_plain and _can_scale(sums, length, norm := float(sums.norm())):
             sums.mul_(length / norm)
     return total
+
+
+def _can_scale(values: Tensor, wanted: float, length: float) -> bool:
+    """Return whether the factor `wanted / length` fits the dtype of these values."""
+    return length * torch.finfo(values.dtype).max > abs(wanted)
 
 
 def _step(theta: Tensor, momentum: Tensor, delta: Tensor, rate: float, beta: float, share: float) -> None:
