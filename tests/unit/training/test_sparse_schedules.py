@@ -162,3 +162,42 @@ def test_a_schedule_inside_the_optimizer_gets_a_warning(
     script.optimizers[0].param_groups[0].update(setting)
     schedules.follow(script, 1)
     assert ("SGD seems to compute its learning rate from its own steps" in capsys.readouterr().err) == warns
+
+
+def scaled_rates(make: Any) -> list[float]:
+    """Return the rates of a script that multiplies them after each call. The run's steps jump, at changing moments."""
+    script: Any = Script(0, False)
+    script.resumption = SimpleNamespace(is_after_epoch=False, epoch=0, epochs_begun=0)
+    script.passes, script.own_batches, script.activity = 1, 0, 0
+    schedules._following.clear()
+    [optimizer], found = script.optimizers, []
+    schedules._follow(scheduler := make(optimizer), script, 2)
+    optimizer.param_groups[0]["lr"] *= 0.1
+    for step in range(1, 41):
+        schedules.catch_up()
+        found.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        script.own_steps = script.own_batches = step
+        script.steps = 2 * step if step % 5 == 0 else script.steps
+        scheduler.step()
+        optimizer.param_groups[0]["lr"] *= 0.1
+        script.steps = 2 * step if step % 7 == 0 else script.steps
+    return found
+
+
+def falling(optimizer: Any) -> Any:
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 400)
+
+
+def in_sequence(optimizer: Any) -> Any:
+    return torch.optim.lr_scheduler.SequentialLR(optimizer, [falling(optimizer), falling(optimizer)], [15])
+
+
+@pytest.mark.parametrize("make", [falling, in_sequence])
+def test_a_factor_that_the_script_applies_after_each_call_counts_once_in_each_step(make: Any) -> None:
+    assert all(0.0899 <= rate <= 0.1001 for rate in scaled_rates(make))
+
+
+def test_a_scheduler_that_continues_from_the_present_rate_keeps_each_factor_of_the_script() -> None:
+    found = scaled_rates(lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 100))
+    assert found == pytest.approx([0.1**step for step in range(1, 41)], rel=1e-9, abs=0)

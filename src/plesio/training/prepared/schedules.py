@@ -27,6 +27,7 @@ from plesio.training.prepared.rhythm import (
     warn_of_own_schedules,
 )
 from plesio.training.prepared.rhythm import Moment as Moment
+from plesio.training.prepared.scaled_rates import keeping_scale
 
 START = "plesio_start"  # a scheduler's attribute: (the run, how many steps the scheduler had taken before that run)
 
@@ -313,7 +314,8 @@ def catch_up(*, ends_epoch: bool = False) -> None:
             following.check_rhythm(scheduler)
         if following.calls:
             following.settle(scheduler)
-            _step(scheduler, following.due_without_call(scheduler, ends_epoch))
+            with keeping_scale(scheduler, following.last_call.rates, is_call=False):
+                _step(scheduler, following.due_without_call(scheduler, ends_epoch))
 
 
 def _step(scheduler: Any, times: int) -> None:
@@ -364,7 +366,8 @@ def _class_of(kind: type) -> type:
             key = kind, *map(id, self.optimizer.param_groups[0]["params"][:1])
             script.stepped_schedules[key] = vars(self), learners  # the script may drop the scheduler
         if not inner and _following[self].is_too_early(self, *args, *kwargs.values()):
-            return
+            with keeping_scale(self, [], is_call=True):
+                return
         if inner or args or kwargs:  # with an argument, such as `epoch`, the script sets the schedule's position
             kind.step(self, *args, **kwargs)  # type: ignore[attr-defined]
             return
@@ -372,7 +375,8 @@ def _class_of(kind: type) -> type:
             _step(self, 1)
             return
         _following[self].settle(self)
-        _step(self, _following[self].called())
+        with keeping_scale(self, _following[self].last_call.rates, is_call=True):
+            _step(self, _following[self].called())
 
     def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
         kind.load_state_dict(self, state_dict)  # type: ignore[attr-defined]
