@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -664,3 +664,49 @@ def test_a_running_task_keeps_its_result_if_all_processes_of_its_pool_get_sigter
         up.end(signal.SIGKILL)
     with plesio.connect(folder=tmp_path / "runs" / "pool", workers=1) as client:
         assert client.follow([name])[0].result(WAIT_S) == gate.read_text() == "x"
+
+
+@contextmanager
+def pool_for_workers(folder: Path) -> Iterator[Callable[[], Command]]:
+    """Start a pool without slots. Yield a function that starts a worker named 'far', and waits until it has joined."""
+
+    def start(*words: str) -> Command:
+        stack.callback((command := Command(folder, *words)).end)
+        return command
+
+    def join() -> Command:
+        worker = start("worker", "--join", f"127.0.0.1:{port}", "--token-file", "token", "--slots", "1", "--name", "far")
+        worker.says("joined the pool")
+        return worker
+
+    (folder / "work.py").write_text(MODULE)
+    with kept_port() as port, ExitStack() as stack:
+        start("up", "--listen", f"127.0.0.1:{port}", "--workers", "0", "--token-file", "token")
+        wait_for(lambda: (folder / "token").exists() and (folder / "token").read_text(), "the token", WAIT_S)
+        yield join
+
+
+def test_a_worker_ends_when_another_one_joins_under_its_name(tmp_path: Path) -> None:
+    with pool_for_workers(tmp_path) as join:
+        workers = [join(), join()]
+        wait_for(lambda: any(x.process.poll() is not None for x in workers), "one has ended", WAIT_S)
+        assert run(tmp_path, "submit", "--wait", "work:add", "1", "1") == "2\n"
+        [ended] = [x for x in workers if x.process.poll() is not None]
+        assert ended.process.returncode == 2 and "has joined under the name 'far'" in ended.said()
+
+
+def test_the_slots_of_a_stopped_worker_are_not_shown_as_connected(tmp_path: Path) -> None:
+    with pool_for_workers(tmp_path) as join:
+        worker = join()
+        assert run(tmp_path, "submit", "--wait", "work:add", "1", "1") == "2\n"
+        with plesio.connect(folder=tmp_path / "runs" / "pool") as client:
+
+            def shown() -> list[bool]:
+                return [row["connected"] for row in client.ask("workers") if row["node"] == "far"]
+
+            worker.process.send_signal(signal.SIGSTOP)
+            try:
+                wait_for(lambda: shown() == [False], "the slot has joined again, but gets no tasks", WAIT_S)
+            finally:
+                worker.process.send_signal(signal.SIGCONT)
+            wait_for(lambda: shown() == [True], "the slot is usable again", WAIT_S)

@@ -7,6 +7,7 @@ A commit to a database takes longer. The messages that arrive meanwhile are the 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import secrets
 import socket
@@ -44,14 +45,8 @@ from plesio.pool.transfers.stored import StoredShares
 from plesio.wire import channel as wire
 from plesio.wire import server as serving
 from plesio.wire.addresses import stop_listening
-from plesio.wire.frames import Limits
 from plesio.wire.tls import Tls
 
-LIMITS = {  # role of a peer -> size of the largest message that it may send after it has authenticated
-    "client": Limits(256 << 20, 0),
-    "slot": Limits(256 << 20, 0),
-    "node": Limits(1 << 20, 0),
-}
 COMPACTION = Compaction(history=3)  # keeps old facts for `plesio log` until 3 more snapshots are written
 SWEEP_S = 60.0  # seconds between two searches for segments that nothing needs
 BATCH_BYTES = 16 << 20  # while the database is busy, a new batch begins after messages of this size
@@ -87,7 +82,7 @@ class PoolCoordinator:
         self.journal = Journal(store_of(folder, sync), POOL, COMPACTION)
         self.driver: CoreDriver[DurablePool, s.Stimulus, f.AnyFact, e.Effect]
         self.driver = CoreDriver(core.handle, core.wake_s, self.state, self.journal, self.clock.now_s)
-        self.peers: dict[str, dict[str, wire.Channel]] = {role: {} for role in LIMITS}  # by role, then by name
+        self.peers: dict[str, dict[str, wire.Channel]] = {role: {} for role in m.LIMITS}  # by role, then by name
         self.identities: dict[wire.Channel, tuple[str, str]] = {}  # (name, incarnation) of each channel's peer
         self.shared = self.journal.store.shared  # whether the journal is in a database
         self.journal_id = ""  # only a journal in a database has one
@@ -311,7 +306,7 @@ class PoolCoordinator:
         return e.RunTasks(message.slot, ())
 
     def _on_channel(self, channel: wire.Channel) -> None:
-        if channel.role not in LIMITS:
+        if channel.role not in m.LIMITS:
             raise WireError(
                 f"unexpected role {channel.role!r} on a pool's port; learners connect to the port of their run"
             )
@@ -320,7 +315,7 @@ class PoolCoordinator:
             return
         if channel.kind != "control":
             raise WireError(f"a pool accepts no connection of kind {channel.kind!r} from a {channel.role}")
-        channel.accept_frames(LIMITS[channel.role])
+        channel.accept_frames(m.LIMITS[channel.role])
         channel.after_read = self._handle_inbox
 
     def _on_message(self, channel: wire.Channel, body: bytes, payload: memoryview | None) -> None:
@@ -355,7 +350,7 @@ class PoolCoordinator:
             if not message.in_task:
                 self.programs.add(channel)
         else:
-            identity = (message.node, "") if isinstance(message, s.NodeUp) else (message.slot, message.incarnation)
+            identity = (message.node if isinstance(message, s.NodeUp) else message.slot, message.incarnation)
         if self.identities.setdefault(channel, identity) != identity:
             raise WireError(
                 f"this connection belongs to {channel.role} {self.identities[channel][0]!r}; open a new one"
@@ -367,6 +362,9 @@ class PoolCoordinator:
             self.muted.add(channel)
             self._end_batch(channel)
         if old is not None and old is not channel:
+            if channel.role == "node" and self.identities.get(old, identity) != identity:
+                with contextlib.suppress(WireError):  # the former process has probably died
+                    old.send(m.encode(m.NameTaken(channel.peer)))
             old.abort()
 
     def _check_identity(self, channel: wire.Channel, message: Any) -> None:

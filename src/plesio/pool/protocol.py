@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
+from plesio.wire.frames import Limits
 from plesio.wire.typed import MessageTables, WireMessage
 
 LEAVING = "leaving"  # the argument of the query "stranded" from a client that is closing
+LIMITS = {  # role of a peer -> size of the largest message that it may send after it has authenticated
+    "client": Limits(256 << 20, 0),
+    "slot": Limits(256 << 20, 0),
+    "node": Limits(1 << 20, 0),
+}
 
 
 class Query(WireMessage, frozen=True):
@@ -31,6 +37,12 @@ class ReleaseSegments(WireMessage, frozen=True):
     names: tuple[str, ...]
 
 
+class NameTaken(WireMessage, frozen=True):
+    """Another process has connected under the name of this node. `peer`: the address of that process."""
+
+    peer: str
+
+
 FROM_CLIENT = (
     s.ClientUp, s.Submit, s.AwaitTasks, s.AckResults, s.Cancel, s.Revive, s.SetQueue, s.RemoveQueue, s.TakeMessages,
     s.SettleMessages, s.Publish, s.SubscribeTopic, s.Acquire, s.Release, s.AccessValue, s.AckReplies, s.RenewLeases,
@@ -43,7 +55,9 @@ MAY_SEND: dict[str, tuple[type, ...]] = {
 }
 
 # "to": messages to the coordinator; "from": messages that the coordinator sends
-_tables = MessageTables({"to": s.AnyStimulus | Query | ReleaseSegments, "from": e.AnyEffect | QueryReply}, MAY_SEND)
+_tables = MessageTables(
+    {"to": s.AnyStimulus | Query | ReleaseSegments, "from": e.AnyEffect | QueryReply | NameTaken}, MAY_SEND
+)
 encode, decode, check_role = _tables.encode, _tables.decode, _tables.check_role
 
 

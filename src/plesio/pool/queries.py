@@ -184,7 +184,7 @@ def _workers(state: PoolState, _: str) -> list[dict[str, Any]]:
         {
             "slot": slot.name,
             "node": slot.node,
-            "connected": slot.name in connected,
+            "connected": slot.name in connected and slot.node not in state.volatile.silent_nodes,
             "tasks": len(leases.get(slot.name, ())),
             "tags": dict(slot.tags),
             "speed": round(connected[slot.name].speed, 3) if slot.name in connected else None,

@@ -114,6 +114,7 @@ class NodeUp(Stimulus, frozen=True):
     `waiting`: names of the slots whose task waits for the pool.
     `slow`: for each slot, a task that takes so long that the slot will ask the pool before it starts another one; 0: none.
     `blocked`: names of the slots in which a concurrent task blocks the event loop.
+    `incarnation`: the id of the node's process.
     """
 
     node: str
@@ -122,6 +123,7 @@ class NodeUp(Stimulus, frozen=True):
     waiting: tuple[str, ...] = ()
     slow: tuple[int, ...] = ()
     blocked: tuple[str, ...] = ()
+    incarnation: str = ""
 
 
 class NodeLost(Stimulus, frozen=True):

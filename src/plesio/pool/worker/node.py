@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import secrets
 import select
 import signal
 import sys
@@ -20,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from plesio.errors import AccessRefused, PlesioError, TokenRefused, WireError
+from plesio.errors import AccessRefused, PlesioError, TokenRefused, UserError, WireError
 from plesio.pool import protocol as m
 from plesio.pool.core import effects as e
 from plesio.pool.core import failures
@@ -46,6 +47,7 @@ MAX_NESTING = 50  # how many levels deep tasks may wait for each other; each lev
 DRAIN_S = 30.0  # how long a node waits for running tasks before it ends
 BLOCKED_S, SAY_BLOCKED_S = 1.0, 30.0  # when a slot with a blocked event loop gets no more tasks, and when the user hears
 UNBLOCK = "run blocking calls with asyncio.to_thread; if the task hangs, cancel it, and give it a timeout_s"
+NAME_TAKEN = "a worker on {} has joined under the name {!r}, so this one ends; give each worker its own --name, or none"
 SECOND_SIGNAL_S = 0.5  # a second SIGINT or SIGTERM is ignored if it comes this soon after the first
 FLAP_S, FLAPS = 2.0, 5  # the node warns the user after FLAPS connections in a row that each lasted less than FLAP_S
 # The timeouts of successive attempts to connect to the coordinator. Meanwhile the node cannot watch its slots,
@@ -114,13 +116,14 @@ class WorkerNode:
         self._told = ""  # what the user was told since the last connection failed
         self._accepted = False  # whether the node has ever been connected
         self._refused: Exception | None = None
+        self._incarnation = secrets.token_hex(8)
 
     def _slot(self, name: str, tags: tuple[tuple[str, float], ...], memory_bytes: int) -> SlotProcess:
         name = f"{self.settings.name}.{name}"
         return SlotProcess(name, tags, memory_bytes, Path(self.settings.folder) / f"{name}.log", self._run_slot)
 
     def run(self) -> None:
-        """Run the slots until the node must end; see the class. Raises AccessRefused if the pool refuses the node."""
+        """Run the slots until the node must end; see the class. Raises an error if it was refused, or has lost its name."""
         wake, waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(waker, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -213,8 +216,7 @@ class WorkerNode:
         if self._flaps == 0:
             self.say(f"joined the pool at {self._where} with {known.slots} slot{'s' * (known.slots != 1)}")
         elif self._flaps == FLAPS:
-            run = "If this is the address of a training run, use `plesio join`"
-            self.say(f"the connection to the pool keeps breaking; is another worker also named {known.name!r}? {run}")
+            self.say("the connection to the pool keeps breaking; if this is a training run's address, use `plesio join`")
 
     def _send(self, message: msgspec.Struct) -> None:
         """Send a message. Without a connection, the message is lost."""
@@ -231,7 +233,7 @@ class WorkerNode:
         waiting = tuple(slot.name for slot in alive if slot.waiting)
         self._slow = tuple(slot.status.slow_task() for slot in alive)
         running, blocked = tuple(slot.running for slot in alive), tuple(x.name for x in alive if x.blocked_s() > BLOCKED_S)
-        self._send(s.NodeUp(self.settings.name, slots, running, waiting, self._slow, blocked))
+        self._send(s.NodeUp(self.settings.name, slots, running, waiting, self._slow, blocked, self._incarnation))
         told, self._blocked = self._blocked, {slot.name for slot in alive if slot.blocked_s() > SAY_BLOCKED_S}
         for name in self._blocked - told:
             self.say(f"a task has blocked all async and thread tasks of {name} for {SAY_BLOCKED_S:g} s; {UNBLOCK}")
@@ -256,6 +258,9 @@ class WorkerNode:
                     message = m.decode("from", body)
                     if isinstance(message, e.StopTask):
                         self._stop_task(message)
+                    elif isinstance(message, m.NameTaken) and self.other_ended is None:  # a pool's host keeps its name
+                        self._refused = UserError(NAME_TAKEN.format(message.peer, self.settings.name))
+                        self.leaving = self.hurry = True  # the slots of both would keep replacing each other
             except WireError:
                 self.channel.close()
                 self.channel = None
@@ -357,7 +362,7 @@ class WorkerNode:
         until_s, asked_s = time.monotonic() + DRAIN_S, 0.0
         self.slots = [slot for slot in self.slots if not (slot.alive and slot.is_unkillable)]
         busy = sum(slot.alive and slot.status.is_busy() for slot in self.slots)
-        if busy:
+        if busy and not self.hurry:
             self.say(f"waiting up to {DRAIN_S:.0f} s for running tasks ({busy}); press Ctrl-C again to end them now")
         while any(slot.alive for slot in self.slots) and time.monotonic() < until_s and not self.hurry:
             if time.monotonic() - asked_s > 1.0:  # repeat SIGTERM: a process that was starting may have missed it
