@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
+import traceback
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -30,6 +31,11 @@ def guarded(lock: Any) -> AbstractContextManager[object]:
 def is_held_here(lock: Any) -> bool:
     """Return whether the calling thread holds this RLock, which may be `guarded`."""
     return lock._is_owned()  # type: ignore[no-any-return]  # threading.Condition relies on this method, too
+
+
+def is_called_within(module: str) -> bool:
+    """Return whether a function of this module is on the calling thread's stack."""
+    return any(frame.f_globals.get("__name__") == module for frame, _ in traceback.walk_stack(None))
 
 
 class Wakeup:

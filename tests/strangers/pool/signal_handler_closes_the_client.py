@@ -57,7 +57,7 @@ def is_interrupted(handler, number):
         assert first.queue(name).drain() in (sent, [0, 1, 2]), name
 
 
-sys.unraisablehook = lambda _: None
+sys.unraisablehook = lambda _: None  # Python ignores an exit within a `__del__`; the guide says so
 faulthandler.dump_traceback_later(240, exit=True)
 with plesio.connect(workers=1) as first:
     for handler in (only_exits, closes, flushes):

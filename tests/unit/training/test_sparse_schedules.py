@@ -164,7 +164,7 @@ def test_a_schedule_inside_the_optimizer_gets_a_warning(
     assert ("SGD seems to compute its learning rate from its own steps" in capsys.readouterr().err) == warns
 
 
-def scaled_rates(make: Any) -> list[float]:
+def scaled_rates(make: Any, factor: float = 0.1) -> list[float]:
     """Return the rates of a script that multiplies them after each call. The run's steps jump, at changing moments."""
     script: Any = Script(0, False)
     script.resumption = SimpleNamespace(is_after_epoch=False, epoch=0, epochs_begun=0)
@@ -172,7 +172,7 @@ def scaled_rates(make: Any) -> list[float]:
     schedules._following.clear()
     [optimizer], found = script.optimizers, []
     schedules._follow(scheduler := make(optimizer), script, 2)
-    optimizer.param_groups[0]["lr"] *= 0.1
+    optimizer.param_groups[0]["lr"] *= factor
     for step in range(1, 41):
         schedules.catch_up()
         found.append(optimizer.param_groups[0]["lr"])
@@ -180,7 +180,7 @@ def scaled_rates(make: Any) -> list[float]:
         script.own_steps = script.own_batches = step
         script.steps = 2 * step if step % 5 == 0 else script.steps
         scheduler.step()
-        optimizer.param_groups[0]["lr"] *= 0.1
+        optimizer.param_groups[0]["lr"] *= factor
         script.steps = 2 * step if step % 7 == 0 else script.steps
     return found
 
@@ -201,3 +201,13 @@ def test_a_factor_that_the_script_applies_after_each_call_counts_once_in_each_st
 def test_a_scheduler_that_continues_from_the_present_rate_keeps_each_factor_of_the_script() -> None:
     found = scaled_rates(lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 100))
     assert found == pytest.approx([0.1**step for step in range(1, 41)], rel=1e-9, abs=0)
+
+
+class ScalesItself(torch.optim.lr_scheduler.LambdaLR):
+    def step(self, epoch: int | None = None) -> None:
+        super().step()
+        self.optimizer.param_groups[0]["lr"] *= 0.01
+
+
+def test_a_rate_that_a_scheduler_has_scaled_in_its_own_step_stays() -> None:
+    assert scaled_rates(lambda optimizer: ScalesItself(optimizer, lambda _: 1.0), 1.0) == [0.01] * 40

@@ -11,6 +11,7 @@ import contextlib
 import secrets
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -21,9 +22,9 @@ from plesio.pool import protocol as m
 from plesio.pool.client import forks
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
-from plesio.pool.client.error_texts import CLOSED, CLOSES_LATER, IN_CALLBACK, IN_HANDLER, REWOUND, run_or_fail
+from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, IN_HANDLER, REWOUND, run_or_fail
 from plesio.pool.client.future import in_callback
-from plesio.pool.client.last_waits import CLOSE_S, wait_confirmed, wait_settled
+from plesio.pool.client.last_waits import CLOSE_S, close_after_handler, wait_confirmed, wait_settled
 from plesio.pool.client.lock_calls import LockRequests
 from plesio.pool.client.map_results import cancel_abandoned
 from plesio.pool.client.notices import note_blocking, note_stranded, note_unacked, say
@@ -42,6 +43,7 @@ BATCH_S = 0.0003  # for this many seconds after a flush, the client collects new
 PARK_S = 0.005  # after another thread has read the socket, the background thread does not read it for this time
 READ_S = 0.25  # the longest time that one read of the socket waits for data
 QUICK_S = 0.05  # if a task waits longer than this for the pool, a spare slot may work in the meantime
+UNENCODABLE = UnicodeError, OverflowError, TypeError, msgspec.EncodeError  # to repeat such a message would fail again
 FIRST_S = 10.0  # how long `open` tries to connect; if the connection breaks later, the client tries without a limit
 
 
@@ -69,7 +71,8 @@ class PoolConnection:
         self.requests = OpenRequests(self, lambda: self.submitter.submissions.next_number)
         self.error: PlesioError | None = None  # why this client cannot be used any more
         self.block_has_failed = False  # whether an exception has ended the client's `async with` block
-        self._closer: threading.Thread | None = None  # closes this client for a signal handler
+        self._deferred: deque[msgspec.Struct] = deque()  # what `send` has left for the next flush
+        self.closer: threading.Thread | None = None  # closes this client for a signal handler
         self._sending = guarded(threading.RLock())  # held by the thread that sends, so that submissions stay in order
         self._reading = threading.RLock()  # held by the thread that reads the socket
         self._waiting: set[Wakeup] = set()  # one for each thread that waits while another one reads the socket
@@ -116,29 +119,30 @@ class PoolConnection:
         """Raise an error if this client is closed, or cannot be used any more."""
         if self.error is not None:
             raise self.error
-        if self._closed or (self._closer is not None and self._closer is not threading.current_thread()):
+        if self._closed or (self.closer is not None and self.closer is not threading.current_thread()):
             raise WireError(CLOSED)
 
     def _is_interrupted(self) -> bool:
-        """Return whether the caller is a signal handler, and its thread was just changing this client's state."""
-        return any(map(is_held_here, (self._sending, self.submitter.lock, self.consumer.lock, self.locks.lock)))
+        """Return whether the caller, such as a signal handler or a `__del__`, has interrupted a call of this client."""
+        locks = self._sending, self.submitter.lock, self.consumer.lock, self.locks.lock
+        return any(map(is_held_here, locks)) or (is_held_here(self._reading) and not in_callback())
 
     def flush(self) -> None:
         """Send all submitted tasks and released acks that were not sent yet."""
         if self._is_interrupted():
-            raise UserError(IN_HANDLER)
+            return self.wake()
         with self._sending:
             try:
                 messages, self._flushed_s = (*self.submitter.unsent(), *self.consumer.take_unsent()), time.perf_counter()
-                if messages:
-                    self._send(messages)
-            except BaseException:  # from Ctrl-C or a signal handler; messages may be lost, and a new connection repeats them
-                self._broken = self._channel
+                if messages or self._deferred:
+                    self._send((*messages, *[self._deferred.popleft() for _ in range(len(self._deferred))]))
+            except BaseException as error:  # as from Ctrl-C; messages may be lost, and a new connection repeats them
+                self._broken = self._broken if isinstance(error, UNENCODABLE) else self._channel
                 raise
 
     def flush_soon(self) -> None:
         """Flush now, or a moment later if the last flush was less than BATCH_S ago, so that more tasks are sent together."""
-        if time.perf_counter() - self._flushed_s > BATCH_S and not self._is_interrupted():
+        if time.perf_counter() - self._flushed_s > BATCH_S:
             self.flush()
         elif not self._wake.is_set():
             self._wake.set()
@@ -150,6 +154,9 @@ class PoolConnection:
     def send(self, message: msgspec.Struct) -> None:
         """Flush, then send a message. If the connection breaks, this method does not send the message again."""
         self.ensure_open()
+        if self._is_interrupted():
+            self._deferred.append(message)
+            return self.wake()
         self.flush()
         with self._sending:
             self._send((message,))
@@ -177,6 +184,8 @@ class PoolConnection:
         began_s = time.monotonic()
         until_s = None if timeout is None else began_s + timeout
         while not condition():
+            if self._join_closer() and condition():
+                break
             self.check()
             if self.address.in_task and time.monotonic() - began_s > QUICK_S:
                 self.note_waiting()
@@ -323,6 +332,7 @@ class PoolConnection:
             if broken is not None:
                 broken.close()
             self._channel = channel
+            self._deferred.clear()
             self._send(self.requests.resend((*self.submitter.resend(), *self.consumer.resend(), *self.locks.resend())))
         for message in messages:
             self._handle(message)
@@ -341,10 +351,11 @@ class PoolConnection:
         """Release all locks, wait for the pool's confirmations, requeue unsettled messages, and disconnect."""
         if self._closed:
             return
-        if self._is_interrupted() or (is_held_here(self._reading) and not in_callback()):
-            return self._close_after_handler(keep_results)
-        if self._closer is not None and self._closer is not threading.current_thread():
-            return self._closer.join()
+        if self._is_interrupted():
+            return close_after_handler(self, keep_results)
+        if self.closer not in (None, threading.current_thread()):
+            self._join_closer()
+            return
         atexit.unregister(self.close)
         self.flush()
         self.locks.close()
@@ -370,13 +381,12 @@ class PoolConnection:
         self._end_all(WireError(CLOSED))
         self.submitter.failures.close(quiet=keep_results or self.block_has_failed)
 
-    def _close_after_handler(self, keep_results: bool) -> None:
-        """Close in a thread, which goes on when the interrupted call has freed its locks. Python's exit waits for it."""
-        if self._closer is None:
-            self._closer = threading.Thread(target=self.close, args=(keep_results,), name="plesio-close", daemon=False)
-            self._closer.start()
-            if self.submitter.submissions.unconfirmed:
-                say(CLOSES_LATER)
+    def _join_closer(self) -> bool:
+        """Wait for `closer`, unless there is none, or it would wait for the caller. Return whether it has ended."""
+        if self.closer in (None, threading.current_thread()) or is_held_here(self._reading) or self._is_interrupted():
+            return False
+        self.closer.join()
+        return True
 
     def _fail(self, error: PlesioError) -> None:
         self.error = error

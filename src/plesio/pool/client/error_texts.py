@@ -29,8 +29,8 @@ IN_CALLBACK = (
     "call in another thread, for example with ThreadPoolExecutor.submit"
 )
 IN_HANDLER = (
-    "a signal handler cannot use the pool now, because it has interrupted another call of this client; in the handler, "
-    "only set a flag, or call sys.exit(), and make this call afterwards, for example in `finally`"
+    "a signal handler or a `__del__` cannot make this call now, because it has interrupted another call of this client; "
+    "only set a flag there, and make this call afterwards"
 )
 CLOSES_LATER = (
     "the client closes after the signal handler has ended; if the handler calls os._exit, the last tasks and messages can "

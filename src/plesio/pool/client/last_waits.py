@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 from typing import TYPE_CHECKING
 
 from plesio.errors import PlesioError
 from plesio.pool.client import forks
+from plesio.pool.client.error_texts import CLOSES_LATER
 from plesio.pool.client.map_results import cancel_abandoned
-from plesio.pool.client.notices import note_full_queue, note_lost
+from plesio.pool.client.notices import note_full_queue, note_lost, say
 from plesio.pool.client.requests import COMMANDS
 
 if TYPE_CHECKING:
     from plesio.pool.client.connection import PoolConnection
 
 CLOSE_S = 5.0  # how long `close` waits for the pool to confirm submitted tasks, acks and released locks
+
+
+def close_after_handler(link: PoolConnection, keep_results: bool) -> None:
+    """Close in a thread, which goes on when the interrupted call has freed its locks. Python's exit waits for it."""
+    if link.closer is None:
+        link.closer = threading.Thread(target=link.close, args=(keep_results,), name="plesio-close", daemon=False)
+        link.closer.start()
+        if link.submitter.submissions.unconfirmed:
+            say(CLOSES_LATER)
 
 
 def wait_settled(link: PoolConnection) -> None:
@@ -27,10 +38,15 @@ def _is_settled(link: PoolConnection) -> bool:
     return not (link.consumer.messages.settling() or link.locks.unsettled() or link.requests.unconfirmed())
 
 
+def _is_in_a_hurry(link: PoolConnection) -> bool:
+    """Return whether the program has failed, or a signal handler has closed the client."""
+    return link.block_has_failed or link.closer is not None or forks.program_has_failed()
+
+
 def wait_confirmed(link: PoolConnection) -> None:
     """Wait until the pool has confirmed all submitted tasks, commands, acks and released locks.
 
-    Give up after CLOSE_S, unless the pool keeps answering that a queue is full, and the program has not failed.
+    Give up after CLOSE_S, unless the pool keeps answering that a queue is full, and the program is not in a hurry.
     """
     cancel_abandoned(link.submitter)
     submissions, said = link.submitter.submissions, False
@@ -41,7 +57,7 @@ def wait_confirmed(link: PoolConnection) -> None:
     try:
         with contextlib.suppress(PlesioError):
             seen = submissions.postponements
-            while not link.wait_until(confirmed, CLOSE_S) and not (link.block_has_failed or forks.program_has_failed()):
+            while not link.wait_until(confirmed, CLOSE_S) and not _is_in_a_hurry(link):
                 if seen == (seen := submissions.postponements) and not submissions.has_postponed:
                     break
                 if not said:

@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from typing import Literal, NoReturn, overload
 from weakref import ref
 
-from plesio.errors import LeaseLost, UserError, WouldDeadlock
+from plesio.errors import LeaseLost, UserError, WireError, WouldDeadlock
 from plesio.pool.client import forks
 from plesio.pool.client.lock_calls import LockRequests, this_generator, this_task, this_thread
 from plesio.pool.core.client_locks import ClientLocks, Outcome
@@ -257,7 +257,7 @@ class Lock:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             self._release(ends_block=True)
-        except (LeaseLost, UserError):  # for example, a forked process leaves the block through sys.exit
+        except (LeaseLost, UserError, WireError):  # for example, a forked process leaves the block through sys.exit
             if error is None:
                 raise
 
@@ -267,7 +267,7 @@ class Lock:
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             await self._take(this_task(), None, None, ends_block=True).send_release_async()
-        except (LeaseLost, UserError):  # for example, a forked process leaves the block through sys.exit
+        except (LeaseLost, UserError, WireError):  # for example, a forked process leaves the block through sys.exit
             if error is None:
                 raise
 

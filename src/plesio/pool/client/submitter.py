@@ -26,7 +26,7 @@ from plesio.pool.core.options import Recipe, check_timeout, name_of
 from plesio.pool.core.postponed import TOO_EARLY
 from plesio.pool.transfers.client_values import ClientValues
 from plesio.pool.worker import context, submitted
-from plesio.signal_safe import guarded, is_held_here
+from plesio.signal_safe import guarded, is_called_within, is_held_here
 
 MAX_UNCONFIRMED = 50_000  # how many submitted tasks may wait for the pool's answer; if there are more, `submit` waits
 MAX_RECIPES = 10_000  # how many recipes `intern` remembers
@@ -89,7 +89,7 @@ class TaskSubmitter:
         """Give a task an id and send it soon. `needs`: ids of tasks whose results are its arguments. See Client.submit."""
         if not self.submissions.number:
             self._link.ensure_open()
-        if is_held_here(self.lock):
+        if is_held_here(self.lock) and is_called_within(ClientSubmissions.__module__):
             raise UserError(IN_HANDLER)
         if self.submissions.unconfirmed > MAX_UNCONFIRMED or self.submissions.has_postponed:
             self._wait_for_room(recipe, args, needs, block)

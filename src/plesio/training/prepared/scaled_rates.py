@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import copy
 from bisect import bisect_right
-from collections.abc import Iterator
-from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,20 +16,22 @@ from torch.optim.lr_scheduler import SequentialLR
 from plesio.training.prepared.rhythm import rates_of
 
 
-@contextmanager
-def keeping_scale(scheduler: Any, written: list[float], *, is_call: bool) -> Iterator[None]:
-    """Step a scheduler in this block. `written`: its last rates, if known. `is_call`: whether the script has called it."""
-    before, position = rates_of(scheduler), getattr(scheduler, "last_epoch", None)
-    yield
-    groups, has_moved = scheduler.optimizer.param_groups, position != getattr(scheduler, "last_epoch", None)
-    if has_moved == is_call or before == written or len(before) != len(groups) or not (rates := _own_rates(scheduler)):
+def recorded_rates(scheduler: Any, step: Any) -> list[float]:
+    """Return the rates that a scheduler has last written; [] if its method `step` is not torch's, and may write others."""
+    return list(getattr(scheduler, "_last_lr", ())) if step.__module__ == SequentialLR.__module__ else []
+
+
+def keep_scale(scheduler: Any, edited: list[float], old: list[float], new: list[float] | None = None) -> None:
+    """Correct the optimizer's rates if the script has changed the scheduler's rates `old` to `edited`.
+
+    After a call without a step, write `old` again. After catching up to the rates `new`, apply the script's factor to them.
+    """
+    groups = scheduler.optimizer.param_groups
+    if edited == old or not len(edited) == len(old) == len(groups) or _own_rates(scheduler) != (new or old):
         return
-    if not is_call and len(written) == len(rates):
+    for group, own, before, now in zip(groups, edited, old, new or old, strict=True):
         # The limit is for a script that has assigned its rate. Then the factor means nothing, and can be huge.
-        rows = zip(rates, before, written, strict=True)
-        rates = [min(new * edited / old, max(new, edited)) if old else new for new, edited, old in rows]
-    for group, rate in zip(groups, rates, strict=False):
-        group["lr"] = rate
+        group["lr"] = min(now * own / before, max(now, own)) if new and before else now
 
 
 def _own_rates(scheduler: Any) -> list[float]:

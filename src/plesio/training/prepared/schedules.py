@@ -27,7 +27,7 @@ from plesio.training.prepared.rhythm import (
     warn_of_own_schedules,
 )
 from plesio.training.prepared.rhythm import Moment as Moment
-from plesio.training.prepared.scaled_rates import keeping_scale
+from plesio.training.prepared.scaled_rates import keep_scale, recorded_rates
 
 START = "plesio_start"  # a scheduler's attribute: (the run, how many steps the scheduler had taken before that run)
 
@@ -314,13 +314,13 @@ def catch_up(*, ends_epoch: bool = False) -> None:
             following.check_rhythm(scheduler)
         if following.calls:
             following.settle(scheduler)
-            with keeping_scale(scheduler, following.last_call.rates, is_call=False):
-                _step(scheduler, following.due_without_call(scheduler, ends_epoch))
+            _step(scheduler, following.due_without_call(scheduler, ends_epoch), is_call=False)
 
 
-def _step(scheduler: Any, times: int) -> None:
+def _step(scheduler: Any, times: int, is_call: bool = True) -> None:
     """Step a scheduler `times` times. OneCycleLR would refuse steps after its end, and a cosine would rise again."""
     step, following = _classes[type(scheduler)].step, _following[scheduler]
+    edited, old = rates_of(scheduler), following.last_call.rates or recorded_rates(scheduler, step)
     times = times if times >= 0 else following.done if _start_again(scheduler) else 0
     last, end = getattr(scheduler, "total_steps", None), following.early_end(scheduler)
     if last is None and end is not None and hasattr(scheduler, "T_max"):
@@ -336,6 +336,10 @@ def _step(scheduler: Any, times: int) -> None:
         _stepping.pop()
     if times:
         following.last_call.set_rates(rates_of(scheduler))
+    if is_call and not times:
+        keep_scale(scheduler, edited, old)
+    elif times and not is_call and sum(x.optimizer is scheduler.optimizer for x in _following) == 1:
+        keep_scale(scheduler, edited, old, following.last_call.rates)
 
 
 def _start_again(scheduler: Any) -> bool:
@@ -366,8 +370,7 @@ def _class_of(kind: type) -> type:
             key = kind, *map(id, self.optimizer.param_groups[0]["params"][:1])
             script.stepped_schedules[key] = vars(self), learners  # the script may drop the scheduler
         if not inner and _following[self].is_too_early(self, *args, *kwargs.values()):
-            with keeping_scale(self, [], is_call=True):
-                return
+            return
         if inner or args or kwargs:  # with an argument, such as `epoch`, the script sets the schedule's position
             kind.step(self, *args, **kwargs)  # type: ignore[attr-defined]
             return
@@ -375,8 +378,7 @@ def _class_of(kind: type) -> type:
             _step(self, 1)
             return
         _following[self].settle(self)
-        with keeping_scale(self, _following[self].last_call.rates, is_call=True):
-            _step(self, _following[self].called())
+        _step(self, _following[self].called())
 
     def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
         kind.load_state_dict(self, state_dict)  # type: ignore[attr-defined]
