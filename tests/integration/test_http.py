@@ -315,6 +315,11 @@ def test_a_message_is_requeued_when_its_lease_ends(up: Up) -> None:
     up.post(f"/v1/queues/leased/messages/{again['id']}/ack")
 
 
+def test_an_id_with_too_large_a_number_is_unknown(up: Up) -> None:
+    assert up.call("POST", "/v1/queues/orders/messages/0-1100000000000/nack").status == 404
+    assert up.call("GET", "/v1/tasks/0-1100000000000/result").status == 404
+
+
 def test_an_ack_or_nack_that_names_another_queue_leaves_the_message_leased(up: Up) -> None:
     up.post("/v1/queues/orders/messages", {"value": "x"}, 201)
     (taken,) = up.post("/v1/queues/orders/take", {"wait_s": 30, "lease_s": 600})["messages"]

@@ -164,7 +164,10 @@ class Gateway:
 
         Any client may have submitted the task. Raises a Refusal with status 404 if the task is unknown.
         """
-        watched = self.watched.get(id_of(name))
+        try:
+            watched = self.watched.get(id_of(name))
+        except UserError as error:  # the second part of the name is too large
+            raise Refusal(404, "unknown", str(error)) from None
         if watched is None or not watched.future.done():
             row = await self.task(name)
             if row["fn"] == MESSAGE:

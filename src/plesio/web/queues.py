@@ -5,6 +5,7 @@ The name of a queue may contain slashes: the queue of a topic's subscription is 
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable
 from functools import partial
@@ -138,7 +139,9 @@ async def _settle(gateway: Gateway, name: str, id: str, ok: bool, delay_s: float
         if was_held:
             return
     # Behind a load balancer, the HTTP server of another host may have leased the message.
-    number, settle = id_of(id), gateway.client.queue(name)._settle_for_other
+    number, settle = 0, gateway.client.queue(name)._settle_for_other
+    with contextlib.suppress(UserError):  # the second part of the name is too large
+        number = id_of(id)
     is_valid = number < 1 << 63 and name_of(number) == id  # a larger number cannot be sent, or means another message
     if not (is_valid and await gateway.call(_is_accepted, settle, number, ok, delay_s, ANSWER_S)):
         reason = f"its lease has ended, it is already acked or nacked, or it was not taken from {name!r} over HTTP"

@@ -1,8 +1,12 @@
-"""Computes a schedule's position from how often the script calls `scheduler.step()`."""
+"""Computes a schedule's position from how often the script calls `scheduler.step()`, and keeps its edits of the rates."""
 
+import copy
+from bisect import bisect_right
+from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import SequentialLR
 
 from plesio.processes import logs
 from plesio.training.prepared.checkpoints import Resumption
@@ -89,6 +93,43 @@ def warn_of_own_schedules(script: RunProgress) -> None:
 def rates_of(scheduler: Any) -> list[float]:
     """Return the rates that are numbers. Reading a tensor would wait for the GPU."""
     return [group["lr"] for group in scheduler.optimizer.param_groups if isinstance(group.get("lr"), float)]
+
+
+def recorded_rates(scheduler: Any, step: Any) -> list[float]:
+    """Return the rates that a scheduler has last written; [] if its method `step` is not torch's, and may write others."""
+    return list(getattr(scheduler, "_last_lr", ())) if step.__module__ == SequentialLR.__module__ else []
+
+
+def keep_scale(scheduler: Any, edited: list[float], old: list[float], new: list[float] | None = None) -> None:
+    """Correct the optimizer's rates if the script has changed the scheduler's rates `old` to `edited`.
+
+    A script may multiply the rates after each call. It then relies on a scheduler that writes them once in each call.
+    So after a call without a step, write `old` again. After catching up to the rates `new`, apply the script's factor.
+    """
+    groups = scheduler.optimizer.param_groups
+    if edited == old or not len(edited) == len(old) == len(groups) or _own_rates(scheduler) != (new or old):
+        return
+    for group, own, before, now in zip(groups, edited, old, new or old, strict=True):
+        # The limit is for a script that has assigned its rate. Then the factor means nothing, and can be huge.
+        group["lr"] = min(now * own / before, max(now, own)) if new and before else now
+
+
+def _own_rates(scheduler: Any) -> list[float]:
+    """Return the scheduler's rates at its position; [] if it computes them from the optimizer's rates, as StepLR does."""
+    if isinstance(scheduler, SequentialLR):
+        return _own_rates(scheduler._schedulers[bisect_right(scheduler._milestones, scheduler.last_epoch)])
+
+    def rates_from(rates: list[float]) -> list[float]:
+        probe, groups = copy.copy(scheduler), scheduler.optimizer.param_groups
+        probe.optimizer = SimpleNamespace(param_groups=[x | {"lr": rate} for x, rate in zip(groups, rates, strict=True)])
+        probe._get_lr_called_within_step = True  # otherwise torch warns
+        return list(map(float, probe.get_lr()))
+
+    try:
+        found = rates_from(now := rates_of(scheduler))
+        return found if found == rates_from([rate / 2 or 1.0 for rate in now]) else []
+    except Exception:  # the script's formula can raise anything, and some schedulers have no `get_lr`
+        return []
 
 
 class LastCall:

@@ -22,12 +22,13 @@ from plesio.training.prepared.rhythm import (
     LastCall,
     Rhythm,
     RunProgress,
+    keep_scale,
     position,
     rates_of,
+    recorded_rates,
     warn_of_own_schedules,
 )
 from plesio.training.prepared.rhythm import Moment as Moment
-from plesio.training.prepared.scaled_rates import keep_scale, recorded_rates
 
 START = "plesio_start"  # a scheduler's attribute: (the run, how many steps the scheduler had taken before that run)
 
