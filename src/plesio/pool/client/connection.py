@@ -331,8 +331,7 @@ class PoolConnection:
         with self._sending:
             if broken is not None:
                 broken.close()
-            self._channel = channel
-            self._deferred.clear()
+            self._channel, self._deferred = channel, deque()
             self._send(self.requests.resend((*self.submitter.resend(), *self.consumer.resend(), *self.locks.resend())))
         for message in messages:
             self._handle(message)
@@ -382,10 +381,11 @@ class PoolConnection:
         self.submitter.failures.close(quiet=keep_results or self.block_has_failed)
 
     def _join_closer(self) -> bool:
-        """Wait for `closer`, unless there is none, or it would wait for the caller. Return whether it has ended."""
-        if self.closer in (None, threading.current_thread()) or is_held_here(self._reading) or self._is_interrupted():
+        """Wait for `closer`, unless there is none, or it would wait for the caller. Return False in these cases."""
+        if self.closer is None or is_held_here(self._reading) or self._is_interrupted():
             return False
-        self.closer.join()
+        with contextlib.suppress(RuntimeError):  # that thread is the caller, or is just starting
+            self.closer.join()
         return True
 
     def _fail(self, error: PlesioError) -> None:
