@@ -49,9 +49,10 @@ def is_interrupted(handler, number):
             future = queue.put(2)
             sent.append(2)
             future.result()
+            len(queue)  # has many events, even if another thread has already read the answer to `put`
             sys.setprofile(None)
         return False
-    except SystemExit, plesio.errors.WireError:  # the second, if a `__del__` has swallowed the first after `close`
+    except SystemExit, plesio.errors.WireError:  # WireError: the client is closed, but Python has ignored the exit
         return True
     finally:
         assert first.queue(name).drain() in (sent, [0, 1, 2]), name

@@ -381,7 +381,7 @@ class PoolConnection:
         self.submitter.failures.close(quiet=keep_results or self.block_has_failed)
 
     def _join_closer(self) -> bool:
-        """Wait for `closer`, unless there is none, or it would wait for the caller. Return False in these cases."""
+        """Wait until `closer` has ended. Return False at once if there is none, or if it needs a lock of the caller."""
         if self.closer is None or is_held_here(self._reading) or self._is_interrupted():
             return False
         with contextlib.suppress(RuntimeError):  # that thread is the caller, or is just starting

@@ -144,7 +144,7 @@ class SnapshotWritten(Stimulus, frozen=True):
 
 
 class PushTooLarge(Stimulus, frozen=True):
-    """The synchronizer has refused a push: its values are too large, or it is a guest's, and its round was not merged."""
+    """The synchronizer has refused a push with too large values, or a guest's push in a round that it could not merge."""
 
     learner: str
     generation: int

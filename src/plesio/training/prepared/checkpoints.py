@@ -271,7 +271,7 @@ class Resumption:
             notes.add("ends", (self.run, [(name, value + 1), *outer]), (self._steps(), self._exact_epoch(), self._path))
 
     def _find_by_counters(self) -> None:
-        """Find the pass whose loop variables had their present values. Resume there, or check a loaded bookmark by it."""
+        """Find the pass whose loop variables had their present values. Resume there, or compare it with the bookmark."""
         begun, ended = (notes.find(kind, (self.run, self._counters)) for kind in ("passes", "ends"))
         if any(self._path in note for note in (*begun, *ended)):  # otherwise, a resumed script may take another branch
             begun, ended = ([note for note in found if self._path in note] for found in (begun, ended))

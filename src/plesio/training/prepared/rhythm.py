@@ -110,7 +110,7 @@ def keep_scale(scheduler: Any, edited: list[float], old: list[float], new: list[
     if edited == old or not len(edited) == len(old) == len(groups) or _own_rates(scheduler) != (new or old):
         return
     for group, own, before, now in zip(groups, edited, old, new or old, strict=True):
-        # The limit is for a script that has assigned its rate. Then the factor means nothing, and can be huge.
+        # If the script has assigned its rate, `own / before` is no real factor, and can be huge. So limit the result.
         group["lr"] = min(now * own / before, max(now, own)) if new and before else now
 
 

@@ -67,7 +67,7 @@ class Layout:
         """
         dtypes = {p.dtype: name for name, p in reversed(list(parameters.items()))}
         if not parameters:
-            raise UserError("the model has no trainable parameters; plesio needs at least one, in a pipeline in each stage")
+            raise UserError("the model has no trainable parameters; plesio needs at least one (in each stage of a pipeline)")
         if len(dtypes) != 1:
             found = ", ".join(sorted(f"{name!r} has {dtype}" for dtype, name in dtypes.items()))
             mend = AS_REAL if any(dtype.is_complex for dtype in dtypes) else CONVERT
