@@ -7,7 +7,13 @@ import sys
 import threading
 import traceback
 from contextlib import AbstractContextManager
+from operator import attrgetter
 from typing import Any
+
+# Python ignores an exception in `__del__`, even a signal handler's `sys.exit()`. But it runs handlers only in Python code.
+# So frequent objects use `__del__ = CALL_ON_DROP`, and keep a function of C in their attribute `_on_drop`.
+CALL_ON_DROP: Any = property(attrgetter("_on_drop"))
+NOTHING: Any = tuple  # a function of C that has no effect
 
 
 class _Guard:

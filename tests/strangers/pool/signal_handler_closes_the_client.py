@@ -52,13 +52,12 @@ def is_interrupted(handler, number):
             len(queue)  # has many events, even if another thread has already read the answer to `put`
             sys.setprofile(None)
         return False
-    except SystemExit, plesio.errors.WireError:  # WireError: the client is closed, but Python has ignored the exit
+    except SystemExit:
         return True
     finally:
         assert first.queue(name).drain() in (sent, [0, 1, 2]), name
 
 
-sys.unraisablehook = lambda _: None  # Python ignores an exit within a `__del__`; the guide says so
 faulthandler.dump_traceback_later(240, exit=True)
 with plesio.connect(workers=1) as first:
     for handler in (only_exits, closes, flushes):

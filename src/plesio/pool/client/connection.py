@@ -367,7 +367,7 @@ class PoolConnection:
             note_stranded(self.ask, self.block_has_failed)
         self.submitter.print_refusals()
         for id in () if keep_results else tuple(self.large.received):
-            self.submitter.release(id, True)
+            self.submitter.releaser(id, True)()
         self.submitter.releases_now |= not (keep_results or self._must_open)  # for the last dropped futures
         self.flush()
         self.large.close(lambda: self.ask("waiting"), CLOSE_S)

@@ -173,11 +173,11 @@ class MessageConsumer:
         with self.lock:
             self.messages.lose_submissions()
 
-    def note_dropped(self, id: int) -> None:
+    def note_dropped(self, id: int, unsettled: set[int]) -> None:
         """Warn that the program has dropped a message without an ack or nack. The garbage collector calls this."""
         with contextlib.suppress(PlesioError, RuntimeError):  # the client is closed, or this thread is already printing
             self._link.check()
-            if not (self.is_inherited or self._link.address.in_task):  # a task's end requeues its messages
+            if id in unsettled and not (self.is_inherited or self._link.address.in_task):  # a task's end requeues it
                 notices.note_dropped(id)
 
     def settle_for_other(self, queue: str, id: int, ok: bool, delay_s: float, timeout: float) -> None:

@@ -21,7 +21,7 @@ from plesio.pool import exceptions
 from plesio.pool.client.refusals import UnreadRefusals
 from plesio.pool.client.unread_failures import UnreadFailures
 from plesio.pool.core.options import LARGE_VALUE, check_timeout, client_of, name_of
-from plesio.signal_safe import guarded
+from plesio.signal_safe import CALL_ON_DROP, NOTHING, guarded
 from plesio.values import Ref, SegmentStore, decode
 
 _MISSING = object()
@@ -47,7 +47,7 @@ class FutureOwner(Protocol):
     def add_callback(self, future: Future, callback: Callable[[Future], object]) -> None: ...
     def remove_callbacks(self, future: Future, matches: Callable[[object], bool]) -> None: ...
     def note_waiting(self) -> None: ...
-    def release(self, id: int, large: bool) -> None: ...
+    def releaser(self, id: int, large: bool) -> Callable[[], None]: ...
 
 
 class Future(concurrent.futures.Future[Any]):
@@ -55,6 +55,8 @@ class Future(concurrent.futures.Future[Any]):
 
     It also works with `as_completed` and `wait` of `concurrent.futures`, and with `gather` and `wait` of `asyncio`.
     """
+
+    __del__, _on_drop = CALL_ON_DROP, NOTHING
 
     def __init__(self, owner: FutureOwner, id: int, fn: str = "") -> None:
         # `as_completed` and `wait` use these three attributes. The base class would make a Condition, which is slow.
@@ -194,11 +196,6 @@ class Future(concurrent.futures.Future[Any]):
             yield from waiter.__await__()
         return self.result()
 
-    def __del__(self) -> None:
-        # The pool may delete a result early only if this client has received it. Ctrl-C can interrupt `__init__`.
-        if getattr(self, "_state", "PENDING") != "PENDING":
-            self._owner.release(self.id, self.large)
-
     # -- called by the owner
 
     def succeed(self, data: bytes) -> None:
@@ -232,6 +229,7 @@ class Future(concurrent.futures.Future[Any]):
 
     def _finish(self) -> None:
         self.inputs = ()
+        self._on_drop = self._owner.releaser(self.id, self.large)  # the pool may delete only a result that has arrived
         with guarded(self._condition):
             self._state = "FINISHED"
             for waiter in self._waiters:
@@ -291,8 +289,7 @@ class DueCallbacks(deque[deque[Callable[[], object]]]):
 class _SecondFuture(Future):
     """A further Future of one of the client's own tasks. The first Future alone decides how long the result is needed."""
 
-    def __del__(self) -> None:
-        pass
+    __del__ = NOTHING
 
 
 def followed(owner: FutureOwner, id: int, client: int) -> Future:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from enum import Enum
+from functools import partial
 from numbers import Real
 from typing import Any, NoReturn
 
@@ -32,6 +33,7 @@ from plesio.pool.core.options import (
 )
 from plesio.pool.core.queues import MAX_SUBSCRIPTIONS, MAX_TOPIC_NAME
 from plesio.pool.segments import segments_of
+from plesio.signal_safe import CALL_ON_DROP, NOTHING
 from plesio.values import SegmentStore, decode, encode
 
 DRAINED = 1000  # how many messages `drain` takes or settles at once
@@ -47,7 +49,8 @@ class ReceivedMessage:
     `async with` does the same.
     """
 
-    __slots__ = ("_attempts", "_consumer", "_data", "_first_term", "_large", "_number", "_unsettled", "id", "settled")
+    __slots__ = ("_attempts", "_consumer", "_data", "_first_term", "_large", "_number", "_on_drop", "_unsettled", "id")
+    __del__ = CALL_ON_DROP
 
     def __init__(self, consumer: MessageConsumer, unsettled: set[int], id: int, data: bytes, attempts: int) -> None:
         self.id = id
@@ -55,7 +58,7 @@ class ReceivedMessage:
         self._consumer, self._unsettled, self._first_term = consumer, unsettled, consumer.messages.first_term
         self._data = data
         self._large: Any = None  # the value if it is large, or the error that occurred while it was read
-        self.settled = False  # whether this program has acked or nacked it
+        self._on_drop = partial(consumer.note_dropped, id, unsettled)
         self._number = 0  # the number of the ack or nack, for `wait_settled`
 
     @property
@@ -80,9 +83,7 @@ class ReceivedMessage:
 
     __hash__ = object.__hash__
 
-    def __del__(self) -> None:
-        if not getattr(self, "settled", True) and self.id in self._unsettled:  # Ctrl-C can interrupt `__init__`
-            self._consumer.note_dropped(self.id)
+    settled = property(lambda self: self._on_drop is NOTHING, doc="Whether this program has acked or nacked the message.")
 
     def _load(self, shares: SegmentStore) -> None:
         """Read a large value now, because an ack deletes its segment."""
@@ -122,7 +123,7 @@ class ReceivedMessage:
 
     def _mark_settled(self) -> tuple[int, ...]:
         """Return the ids to settle: none, if the pool has a new journal, in which another message can have this id."""
-        self.settled = True
+        self._on_drop = NOTHING
         if self._first_term != self._consumer.messages.first_term:
             return ()
         self._unsettled.discard(self.id)
@@ -231,7 +232,7 @@ class MessageQueue:
             return await asyncio.to_thread(self._load, messages)
         except asyncio.CancelledError:
             for message in messages:
-                message.settled = True
+                message._on_drop = NOTHING
             self._unsettled.difference_update(delivered.ids)
             self._connection.consumer.settle(delivered.ids, False, is_unread=True)
             raise
@@ -321,7 +322,7 @@ class MessageQueue:
             # The last request waits for the pool's answer. So it gets messages that came late, or after an outage.
             while messages := self.get_many(DRAINED, timeout or 0) or (timeout and self.get_many(DRAINED, 0)):
                 for message in messages:
-                    taken[message._first_term, message.id], message.settled = message, True  # this call settles it
+                    taken[message._first_term, message.id], message._on_drop = message, NOTHING  # this call settles it
             values = [message.value for message in taken.values()]
         except BaseException:
             with contextlib.suppress(PlesioError):  # the client may be closed

@@ -6,6 +6,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -30,7 +31,7 @@ from plesio.signal_safe import guarded, is_called_within, is_held_here
 
 MAX_UNCONFIRMED = 50_000  # how many submitted tasks may wait for the pool's answer; if there are more, `submit` waits
 MAX_RECIPES = 10_000  # how many recipes `intern` remembers
-RELEASED_TOGETHER = 500  # when the client no longer needs this many results, it tells the pool so in one message
+PER_RELEASE = 500  # when the client no longer needs this many results, it tells the pool so in one message
 NONE = b"\xc0"  # None in encoded form; it is the result of a message's Future
 
 
@@ -54,8 +55,8 @@ class TaskSubmitter:
         self._in_slot = context.in_slot()
         self._by_task: dict[int, list[submitted.TaskSubmissions]] = {}  # by id of a task's unconfirmed submission
         self._recipes: dict[Recipe, Recipe] = {}
-        self._released: deque[int] = deque()  # ids of tasks whose results this client no longer needs
-        self.releases_now = False  # whether the next flush must send `_released`, as for a large result
+        self._released = deque[int](), deque[int]()  # ids of the small, and of the large results that are no longer needed
+        self.releases_now = False  # whether the next flush must send `_released`
         self.abandoned: set[tuple[Future, ...]] = set()  # see `cancel_abandoned`
         self.named: set[int] = set()  # ids of unreleased tasks whose names the program knows
         self.inherited: UserError | None = None  # set if this object belongs to the parent of this forked process
@@ -259,15 +260,14 @@ class TaskSubmitter:
             if not future.done():
                 future.callbacks = tuple(callback for callback in future.callbacks if not matches(callback))
 
-    def release(self, id: int, large: bool) -> None:
-        """Record that a task's result is no longer needed. The garbage collector calls this, so it must acquire no lock."""
-        self._released.append(id)
-        self.releases_now |= large
+    def releaser(self, id: int, large: bool) -> Callable[[], None]:
+        """Return a function that records that a task's result is no longer needed. It runs no Python code."""
+        return partial(self._released[large].append, id)
 
     @property
     def must_release(self) -> bool:
         """Whether it is time to tell the pool which results this client no longer needs."""
-        return self.releases_now or bool(self._large.released) or len(self._released) >= RELEASED_TOGETHER
+        return bool(self.releases_now or self._released[1] or self._large.released or len(self._released[0]) >= PER_RELEASE)
 
     # -- called by the connection
 
@@ -278,7 +278,7 @@ class TaskSubmitter:
         if not self.must_release:
             return groups
         self.releases_now = False
-        ids = tuple([self._released.popleft() for _ in range(len(self._released))])
+        ids = tuple([released.popleft() for released in self._released for _ in range(len(released))])
         named = self.named.intersection(ids)
         self.named.difference_update(named)
         return [*groups, s.AckResults(self._session, ids, tuple(named)), *self._large.unsent(ids)]
