@@ -100,7 +100,7 @@ class Fenced(StoreError):
 
 
 class JournalRewound(Fenced):
-    """The database has lost writes that it had acknowledged; give it a synchronous standby."""
+    """The database has lost writes that it had confirmed. Synchronous replication prevents this."""
 
     exit_code = 76
 

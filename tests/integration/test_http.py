@@ -307,6 +307,13 @@ def test_messages_are_put_taken_acked_and_nacked(up: Up, client: Client) -> None
     assert up.call("GET", f"/v1/tasks/{first['id']}/result").status == 404, "a message is not a task"
 
 
+def test_a_line_break_in_a_name_does_not_select_another_queue(up: Up) -> None:
+    up.post("/v1/queues/line/messages", {"value": 1}, 201)
+    assert up.call("GET", "/v1/queues/line%0A").status == 404
+    up.post("/v1/queues/line%0A/messages", {"value": 2}, 201)
+    assert [x["value"] for x in up.post("/v1/queues/line%0A/take", {"count": 5, "wait_s": 30})["messages"]] == [2]
+
+
 def test_a_message_is_requeued_when_its_lease_ends(up: Up) -> None:
     up.post("/v1/queues/leased/messages", {"value": "x"}, 201)
     (taken,) = up.post("/v1/queues/leased/take", {"wait_s": 30, "lease_s": 0.05})["messages"]

@@ -67,7 +67,7 @@ class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Read and check a packet. Its payload is a view of the buffer, so do not change the buffer later.
 
         Raises CodecError if the packet cannot be decoded. The check allocates at most a small multiple of the buffer's
-        length. For a compressed packet, it allocates at most a small multiple of the tensor's size.
+        length. If the packet is compressed, the tensor's size counts instead of that length.
         """
         packet = parse_packet(buffer)
         return msgspec.structs.replace(packet, payload=checked_parts(packet)[0].payload)

@@ -137,8 +137,8 @@ class StageFormat:
     def split(self, tensor: Tensor, side: Tensor, state: Any) -> tuple[Tensor, Any]:
         """Return (the inner tensor, the next state). The next stage of the chain encodes the inner tensor.
 
-        Also write side information into side: (side_bytes,) uint8. The default implementation writes none. It returns
-        the tensor with the precision of this stage: it encodes the tensor, and decodes it again.
+        Also write side information into side: (side_bytes,) uint8. The default implementation writes none, and returns
+        the tensor after this stage has encoded and decoded it.
         """
         payload = torch.empty(self.payload_bytes(tensor.numel(), tensor.dtype), dtype=torch.uint8, device="cpu")
         after = self.write(tensor.detach().reshape(-1), payload, state)

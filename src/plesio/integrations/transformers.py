@@ -1,4 +1,4 @@
-"""The Trainer of the library transformers takes part in a run, after `attach(trainer)`."""
+"""`attach(trainer)` lets a `transformers.Trainer` take part in a run."""
 
 from __future__ import annotations
 

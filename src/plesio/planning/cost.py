@@ -17,7 +17,7 @@ _POSITIVE = ("per_s", "nodes", "shards", "servers", "group", "workers", "mtbf_s"
 
 
 def _checked[**P](formula: Callable[P, float]) -> Callable[P, float]:
-    """Refuse negative numbers, and zero for rates and counts."""
+    """Refuse negative numbers, and 0 for an argument whose name ends with an entry of _POSITIVE."""
     signature = inspect.signature(formula)
 
     @functools.wraps(formula)

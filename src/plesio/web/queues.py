@@ -30,7 +30,7 @@ from plesio.web.unacknowledged import MAX_MESSAGES
 class QueueNameConvertor(PathConvertor):
     """Matches the name of a queue in a URL's path: everything before /messages or /take."""
 
-    regex = "(?:(?!/messages(?:/|$)|/take$).)+"
+    regex = "(?s:(?!/messages(?:/|$)|/take$).)+"
 
 
 register_url_convertor("queue", QueueNameConvertor())

@@ -166,7 +166,7 @@ def progress(value: Any) -> None:
     except TypeError as error:
         raise CannotSend(f"the progress cannot be sent: {error}; use plain numbers, texts, lists and dicts") from None
     if len(data) > MAX_PROGRESS_BYTES:
-        raise CannotSend(f"the progress has {len(data)} bytes; report at most {MAX_PROGRESS_BYTES}, or use a queue")
+        raise CannotSend(f"the progress has {len(data)} bytes, but the limit is {MAX_PROGRESS_BYTES}; use a queue instead")
     if on_progress is not None:
         on_progress(concurrent_task.get(plain_task)[0], data)
 

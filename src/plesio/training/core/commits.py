@@ -63,7 +63,7 @@ def on_model_written(tx: RunTransaction, stimulus: s.ModelWritten) -> None:
 
 
 def commit_when_due(tx: RunTransaction) -> None:
-    """Commit the newest version if a snapshot is due, a phase has ended, or a learner wants to load it or to leave."""
+    """Commit the newest version if a snapshot is due or a phase has ended. Also do it for a learner that joins or leaves."""
     durable, volatile = tx.durable, tx.volatile
     assert durable.merged is not None
     if durable.committed == durable.merged or durable.merging is not None:

@@ -101,7 +101,7 @@ def _choose(tx: RunTransaction, asked: s.AskUnits) -> tuple[Span, ...]:
 
 
 def _speed(tx: RunTransaction, name: str) -> float:
-    """Return a slow learner's speed, relative to the fastest one; 1 for other learners, and in synchronous rounds."""
+    """Return the learner's speed divided by the highest speed. Return 1 from SLOW_SPEED on, and in synchronous rounds."""
     durable, own_s = tx.durable, tx.heartbeats(name).step_s
     if not own_s or durable.timeline.schedule.phases[len(durable.ends)].strategy.kind == "replicated":
         return 1.0

@@ -107,7 +107,7 @@ class RunLeader:
         """
         if not self.journal.store.shared:
             if name:  # only a command with --store names its coordinators
-                raise UserError(f"{self.run_dir} has lost the URL of its journal; continue in a new folder, with --store")
+                raise UserError(f"{self.run_dir} no longer has the database's URL; continue in a new folder, with --store")
             self.secret = self.own_secret  # the command has issued its learners' tickets from it
             return 0.0
         if (former := await read_note(self.journal.store)) is not None:

@@ -243,8 +243,8 @@ def _encode(key: str, value: Any) -> bytes:
     except (TypeError, ValueError, RuntimeError) as error:
         raise UserError(f"the shared tensor {key!r} takes a tensor or numbers, not a {type(value).__name__}") from error
     if len(data) > shared.TENSOR_BYTES:
-        limit = f"a shared tensor may have {shared.TENSOR_BYTES >> 10} KiB"
-        raise UserError(f"{key!r} has {len(data) >> 10} KiB, but {limit}; make it a buffer of the model instead")
+        limit = f"the limit for a shared tensor is {shared.TENSOR_BYTES}"
+        raise UserError(f"{key!r} needs {len(data)} bytes with its header, but {limit}; make it a buffer of the model")
     return bytes(data)
 
 

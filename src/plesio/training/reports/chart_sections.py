@@ -90,7 +90,7 @@ def held_out_loss(history: RunHistory, summary: dict[str, Any]) -> str:
 
 
 def logged_values(history: RunHistory, metrics: list[Event]) -> str:
-    """Return a chart for each value that the script has logged."""
+    """Return a chart for each value that the script has logged, at most VALUES."""
     curves: dict[str, dict[str, list[Point]]] = {}
     steps: dict[str, int] = {}  # learner -> how many steps it had done in the previous row of `metrics`
     for row in metrics:

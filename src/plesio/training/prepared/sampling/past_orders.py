@@ -1,4 +1,4 @@
-"""The orders of a script's earlier epochs. After a roll-back, their batches come again, but the script has moved on."""
+"""Remembers the order of batches in earlier epochs. A roll-back can repeat them while the script is in a later epoch."""
 
 from __future__ import annotations
 
