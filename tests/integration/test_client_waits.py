@@ -181,5 +181,5 @@ def test_a_tasks_alarm_handler_does_not_replace_a_later_timeout(client: Client, 
 
 @pytest.mark.parametrize("setting", [{"capacity": 0}, {"rate_per_s": -1}])
 def test_a_queue_refuses_a_setting_that_the_pool_would_drop(client: Client, setting: dict[str, int]) -> None:
-    with pytest.raises(UserError, match="a capacity of 1 or more"):
+    with pytest.raises(UserError, match=f"needs a {next(iter(setting))} "):
         client.queue("limited").set(paused=True, **setting)

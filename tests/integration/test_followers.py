@@ -365,6 +365,16 @@ def test_a_follower_ends_if_a_cleaner_has_deleted_the_result_that_another_one_go
     assert not slow.wait(60) and slow.finished and "copy model.safetensors" in slow.trouble
 
 
+def test_a_loop_ends_when_its_follower_is_closed(start: Start) -> None:
+    weights = start(zeros()).follow(zeros())
+    versions = iter(weights)
+    next(versions)
+    weights.close()
+    assert list(versions) == []
+    with pytest.raises(UserError, match="is closed"):
+        list(weights)
+
+
 def test_a_folder_that_others_can_read_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(shared.VARIABLE, str(tmp_path))
     shared.private_root().chmod(0o755)

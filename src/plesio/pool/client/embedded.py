@@ -102,7 +102,7 @@ def connect(
             raise UserError(f"the pool at {url} needs a token; pass token_file=PATH with a copy of its token file")
         token, path = read(Path(token_file)), str(Path(token_file).absolute())
         return _open(Address(name.strip("[]"), int(number), token, load(tls) if tls else None, token_file=path))
-    if token_file and folder == FOLDER and not _is_local_token(token_file):
+    if token_file and not _is_local_token(token_file, Path(folder)):
         raise UserError("connect() got token_file=, but no address; pass 'HOST:PORT', or omit token_file= for a local pool")
     if folder == FOLDER and context.WORKER_VARIABLE in os.environ:
         _refuse_private_pool()
@@ -148,9 +148,9 @@ def _own_sources() -> Iterator[bytes]:
             yield path.read_bytes() if path.is_file() else b""
 
 
-def _is_local_token(token_file: str) -> bool:
-    """Return whether a pool with this token runs in the default folder."""
-    local = running_pool(Path(FOLDER))
+def _is_local_token(token_file: str, folder: Path) -> bool:
+    """Return whether a pool with this token runs in this folder."""
+    local = running_pool(folder)
     return local is not None and read(Path(local.token_file)) == read(Path(token_file))
 
 

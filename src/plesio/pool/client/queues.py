@@ -298,9 +298,10 @@ class MessageQueue:
         check_type(bool, paused=False if paused is None else paused)
         if not 0 < len(self.name) <= MAX_NAME:
             raise UserError(f"the name of a queue must have 1 to {MAX_NAME} characters, not {len(self.name)}")
-        is_rate = rate_per_s is None or (isinstance(rate_per_s, Real) and 0 <= rate_per_s < 1e9)
-        if (capacity is not None and capacity < 1) or not is_rate:
-            raise UserError(f"queue {self.name!r} needs a capacity of 1 or more, and a rate_per_s from 0 to 1e9")
+        if capacity is not None and capacity < 1:
+            raise UserError(f"queue {self.name!r} needs a capacity of 1 or more; 0 does not mean unlimited")
+        if rate_per_s is not None and not (isinstance(rate_per_s, Real) and 0 <= rate_per_s < 1e9):
+            raise UserError(f"queue {self.name!r} needs a rate_per_s from 0 to 1e9")
         change = QueueChange(capacity, None if rate_per_s is None else float(rate_per_s), paused)
         self._connection.command(s.SetQueue(self.name, change))
 

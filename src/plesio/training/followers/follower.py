@@ -49,7 +49,8 @@ class Follower:
     """Keeps models at the newest version of a run. `follow` creates it. Threads can share it.
 
     A background thread downloads. The models change only in `update`, and keep their weights while the run cannot be
-    reached. `for version in follower:` waits for each new version and updates the models, until the run is finished.
+    reached. `for version in follower:` waits for each new version and updates the models, until the run is finished
+    or the follower is closed.
     """
 
     def __init__(
@@ -190,10 +191,14 @@ class Follower:
     def __iter__(self) -> Iterator[int]:
         self.update()
         yield self.version
-        while self.wait():
-            self.update()
-            yield self.version
-        if self.trouble:
+        try:
+            while self.wait():
+                self.update()
+                yield self.version
+        except UserError:
+            if self._close.alive:
+                raise
+        if self._close.alive and self.trouble:
             _say(self.trouble)
 
     def _stream(self, committed: bool | None) -> m.Stream:
