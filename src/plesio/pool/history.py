@@ -77,7 +77,7 @@ def lines(
             for fact in facts:
                 text = _describe_for(fact, task) if task else describe(fact)
                 if text:
-                    yield printable_lines(f"{clock} {text}")
+                    yield printable_lines(f"{clock} {text}").replace("\n", " ")
 
 
 def describe(fact: Any) -> str:

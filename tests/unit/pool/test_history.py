@@ -65,3 +65,8 @@ def test_locks_and_values_are_described() -> None:
         "barriers 'epoch' forgotten: unused for too long",
         "client 3 acknowledged all replies up to 100",
     ]
+
+
+def test_a_name_with_a_line_break_adds_no_line() -> None:
+    [line] = history.lines([(1, 0.0, [f.SlotJoined("a\nplesio: forged", "node", "", ())])])
+    assert "\n" not in line and "forged" in line

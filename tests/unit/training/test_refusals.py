@@ -172,6 +172,8 @@ WRONG: list[dict[str, Any]] = [
     {"bases": ()}, {"bases": (Version(1, 0), Version(1, 0))}, {"seq": 0}, {"tokens": -1}, {"steps": 1 << 60},
     {"momentum": math.nan}, {"momentum": math.inf}, {"momentum": -1.0},
     {"step_s": math.nan}, {"step_s": math.inf}, {"step_s": -1.0}, {"ended": (Span(0, 3, 3),)}, {"begun": (Span(-1, 0, 1),)},
+    {"run": "x" * 10_000}, {"codec": "x" * 10_000}, {"digest": "x" * 10_000}, {"size_bytes": -1},
+    {"continued": (Span(0, 0, 1),) * 20_000},
 ]  # fmt: skip
 
 

@@ -15,6 +15,7 @@ from plesio.training.core.units import UnitId, UnitRecord, ids_in, to_spans
 
 MAX_COUNT = 1 << 48  # the number of tokens in a push, and the number of steps, must be below this
 MAX_SPANS = 1 << 14  # how many spans of units one push may name
+MAX_TEXT = 8192  # how many characters the texts of a push's header may have in total; the journal stores them
 
 
 def next_units(
@@ -178,6 +179,8 @@ def malformed(push: Contribution) -> str:
         return "its time per step must be a finite number of seconds, at least 0"
     if not 0.0 <= push.momentum <= 1.0:
         return "its momentum must be between 0 and 1"
-    if len(spans) > MAX_SPANS or any(span.epoch < 0 or not 0 <= span.start < span.stop for span in spans):
+    if max(len(spans), len(push.continued)) > MAX_SPANS or any(x.epoch < 0 or not 0 <= x.start < x.stop for x in spans):
         return "its spans of units are not valid"
+    if len(push.run) + len(push.codec) + len(push.digest) > MAX_TEXT or push.size_bytes < 0:
+        return "its header is too long, or states a negative size"
     return ""

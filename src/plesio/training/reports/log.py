@@ -23,7 +23,7 @@ def lines(run_dir: Path) -> Iterator[str]:
     for event in read_events(run_dir):
         start_s = event["unix_s"] if start_s is None else start_s
         local = time.strftime("%H:%M:%S", time.localtime(event["unix_s"]))
-        yield f"{local} {event['unix_s'] - start_s:9.1f} s  {describe(event)}"
+        yield f"{local} {event['unix_s'] - start_s:9.1f} s  {' '.join(describe(event).splitlines())}"
 
 
 def describe(event: Event) -> str:
