@@ -250,7 +250,7 @@ def _execute(spec: RunSpec, run_dir: Path, options: RunOptions, resume: bool, st
     finally:
         unsaved = [*supervisor.lasting_warnings(), *supervisor.stream_warnings()]
         summary = _write_report(run_dir, *unsaved) if supervisor.reports else {}
-        if summary.get("first_learner_died") and "FileNotFoundError" in str(supervisor.error):
+        if summary.get("first_learner_died") and "the script raised" in str(supervisor.error):
             say(f"warning: {UNSAVED}")  # a failed run prints no summary
     if copy is not None:
         remote.finish(copy)

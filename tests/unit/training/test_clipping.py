@@ -73,6 +73,7 @@ EXACT: dict[str, Iterate] = {
     "some steps": changing(lambda ps, count: count % 3 or clip_grad_norm_(ps, 0.1 + count / 100)),
     "measured afterwards": changing(lambda ps, _: [clip_grad_norm_(ps, 0.1), clip_grad_norm_(ps, math.inf)]),
     "divided before": changing(lambda ps, _: [[p.grad.div_(3) for p in ps], clip_grad_norm_(ps, 0.1)]),
+    "a factor for one parameter": changing(lambda ps, _: ps[0].grad.data.mul_(3)),
     "two calls": changing(lambda ps, _: in_two_calls(ps, 1)),
     "closure": in_closure,
     "scaler": after_overflow,

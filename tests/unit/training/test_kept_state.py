@@ -186,6 +186,8 @@ def test_a_state_that_cannot_be_restored_is_refused() -> None:
     train(learner, 1, state)
     with pytest.raises(UserError, match=r"cannot save the state of the script's dict: state\['function'\]: .* be saved"):
         learner.script.kept.register([{"function": lambda: 0}])
+    with pytest.raises(UserError, match="as an argument of its own"):
+        learner.script.kept.register([{"ema": torch.nn.Linear(1, 1)}])
     with pytest.raises(UserError, match="has saved a dict where the script now registers a Linear"):
         started(Dealer(), base=3).script.kept.register([torch.nn.Linear(1, 1)])
 

@@ -55,7 +55,7 @@ class Clipping:
         self._warns = False
         self._hooks: list[RemovableHandle] = []
         self._computed: dict[int, Mark] = {}  # each gradient as the last backward pass has left it
-        self._factor: float | None = None  # the binary logarithm of the factor by which the script scales its gradients
+        self._factors: dict[int, float] = {}  # the binary logarithm of the factor by which the script scales each gradient
         self._steps = 0
         clip_calls().listeners.add(self)
 
@@ -154,7 +154,7 @@ class Clipping:
         self._computed[index] = self._mark(index)
 
     def _check_scaled(self, indices: Iterable[int]) -> None:
-        """Warn unless the script has multiplied these gradients by its usual factor, which has the same effect on the mean.
+        """Warn unless the script has multiplied each gradient by its usual factor, which has the same effect on the mean.
 
         The factor may change by a power of two, as that of a GradScaler does.
         """
@@ -163,8 +163,7 @@ class Clipping:
             now = computed and self._mark(index)
             if computed and now and 0 < computed[0] < math.inf and 0 < now[0] < math.inf:
                 factor = math.log2(now[0] / computed[0])
-                self._factor = factor if self._factor is None else self._factor
-                if abs(math.remainder(factor - self._factor, 1)) > SAME_FACTOR:
+                if abs(math.remainder(factor - self._factors.setdefault(index, factor), 1)) > SAME_FACTOR:
                     self._warn(OWN_GRADIENT)
 
     def _warn(self, text: str) -> None:

@@ -208,6 +208,8 @@ class KeptState:
             return to_tensor([steps, type(kept.value).__name__, kept.state(), *kept.originals, kept.keys])
         except CannotSend as error:
             why = str(error).replace("value[2]", "state", 1).replace("cannot be sent", "cannot be saved")
+            if isinstance(kept.value, dict) and any(hasattr(x, "state_dict") for x in kept.value.values()):
+                why += ". Give each object with a state_dict as an argument of its own, and not within a dict"
             raise UserError(f"plesio cannot save the state of the script's {type(kept.value).__name__}: {why}") from error
 
     def _save(self, kept: KeptObject) -> None:

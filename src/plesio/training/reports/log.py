@@ -12,8 +12,8 @@ from plesio.training.reports.events import Event, count, read_events
 from plesio.training.reports.history import FAULTY_ENDS, INCIDENTS, SETBACKS
 
 UNSAVED = (
-    "the first learner (`run.first`) or its successor died during the run; if it was saving a file, this file is missing or "
-    "incomplete, so check the script's files"
+    "the first learner (`run.first`) or its successor died during the run; if it was saving a file, this file can be "
+    "missing or incomplete, so check the script's files"
 )
 
 
