@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import os
 import signal
 import subprocess
@@ -183,3 +184,20 @@ def test_a_tasks_alarm_handler_does_not_replace_a_later_timeout(client: Client, 
 def test_a_queue_refuses_a_setting_that_the_pool_would_drop(client: Client, setting: dict[str, int]) -> None:
     with pytest.raises(UserError, match=f"needs a {next(iter(setting))} "):
         client.queue("limited").set(paused=True, **setting)
+
+
+def test_a_close_after_a_signal_handler_does_not_wait_for_itself(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plesio.pool.client.connection.CLOSE_S", 2 * WAIT_S)
+    assert client.submit("builtins:len", bytes(2 << 20)).result(WAIT_S) == 2 << 20
+    with (connection := client._connection)._sending:  # as if a handler had interrupted a call
+        client.close()
+    assert connection.closer is not None
+    connection.closer.join(WAIT_S)
+    assert not connection.closer.is_alive()
+
+
+def test_a_dropped_copy_of_a_future_does_not_free_its_result(client: Client) -> None:
+    (future := client.submit("builtins:bytes", 2 << 20)).result(WAIT_S)
+    copy.copy(future)
+    client.flush()
+    assert client.submit("builtins:len", future).result(WAIT_S) == 2 << 20

@@ -40,7 +40,7 @@ HTTP_HELP = (
     "[HOST:]PORT: also serve an HTTP and JSON interface, for programs in other languages. See docs/guides/http.md."
 )
 IMPORT_HELP = "A module to import once, before the worker joins; all its slots then have it. Repeat for more."
-NAME_HELP = "Name of this worker. If two workers have the same name, one ends. Default: made from the host's name."
+NAME_HELP = "Name of this worker. Of two with one name, the one that connects last stays. Default: from the host's name."
 WORKERS_HELP = "How many tasks can run at once on this machine. Default: one per core."
 UP_WORKERS_HELP = f"{WORKERS_HELP} With --ray: none."
 TOKEN_HELP = "File with the pool's token; created if missing. Default: DIR/token."

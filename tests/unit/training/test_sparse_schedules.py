@@ -164,7 +164,7 @@ def test_a_schedule_inside_the_optimizer_gets_a_warning(
     assert ("SGD seems to compute its learning rate from its own steps" in capsys.readouterr().err) == warns
 
 
-def scaled_rates(make: Any, factor: float = 0.1) -> list[float]:
+def scaled_rates(make: Any, factor: float = 0.1, call: Any = None) -> list[float]:
     """Return the rates of a script that multiplies them after each call. The run's steps jump, at changing moments."""
     script: Any = Script(0, False)
     script.resumption = SimpleNamespace(is_after_epoch=False, epoch=0, epochs_begun=0)
@@ -179,7 +179,7 @@ def scaled_rates(make: Any, factor: float = 0.1) -> list[float]:
         optimizer.step()
         script.own_steps = script.own_batches = step
         script.steps = 2 * step if step % 5 == 0 else script.steps
-        scheduler.step()
+        call(scheduler, optimizer.param_groups[0]) if call else scheduler.step()
         optimizer.param_groups[0]["lr"] *= factor
         script.steps = 2 * step if step % 7 == 0 else script.steps
     return found
@@ -211,3 +211,38 @@ class ScalesItself(torch.optim.lr_scheduler.LambdaLR):
 
 def test_a_rate_that_a_scheduler_has_scaled_in_its_own_step_stays() -> None:
     assert scaled_rates(lambda optimizer: ScalesItself(optimizer, lambda _: 1.0), 1.0) == [0.01] * 40
+
+
+class WithoutFormula(torch.optim.lr_scheduler.LRScheduler):
+    def step(self, epoch: int | None = None) -> None:
+        self.last_epoch += 1
+        self.optimizer.param_groups[0]["lr"] = 1 - self.last_epoch / 100
+
+
+def test_a_factor_counts_once_if_the_scheduler_writes_the_rate_in_its_own_step() -> None:
+    found = scaled_rates(WithoutFormula)[10:]  # plesio learns this from the first two calls that take a step
+    assert found == sorted(found, reverse=True) and found[0] <= 0.1 and found[-1] > 0.05
+
+
+@pytest.mark.parametrize("rate", [0, 0.0, 0.3])
+def test_a_rate_that_the_script_assigns_after_each_call_stays(rate: float) -> None:
+    def call(scheduler: Any, group: dict[str, Any]) -> None:
+        scheduler.step()
+        group["lr"] = rate
+
+    found = scaled_rates(lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, lambda x: 1 - x / 50), 1, call)
+    assert found[1:] == [rate] * 39
+
+
+@pytest.mark.parametrize("damped", [0, 12])
+def test_a_schedule_loses_no_steps_if_the_script_restores_the_rate_before_each_call(damped: int) -> None:
+    saved = [(0, 1.0)]
+
+    def call(scheduler: Any, group: dict[str, Any]) -> None:  # as `dampening` of pytorch_warmup does
+        group["lr"] = saved[-1][1]
+        scheduler.step()
+        saved.append((scheduler.last_epoch, group["lr"]))
+        group["lr"] *= 0.5 if len(saved) < damped else 1
+
+    scaled_rates(lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9), 1, call)
+    assert saved[-1][0] == 40 and [rate for _, rate in saved] == pytest.approx([0.9**step for step, _ in saved])

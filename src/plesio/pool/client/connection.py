@@ -370,7 +370,7 @@ class PoolConnection:
             self.submitter.releaser(id, True)()
         self.submitter.releases_now |= not (keep_results or self._must_open)  # for the last dropped futures
         self.flush()
-        self.large.close(lambda: self.ask("waiting"), CLOSE_S)
+        self.large.close(lambda: self.requests.ask("waiting", "", CLOSE_S, outlasts_delivery=False))
         self._closed = True
         self._wake.set()
         if self._channel is not None:

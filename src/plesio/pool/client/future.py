@@ -79,6 +79,9 @@ class Future(concurrent.futures.Future[Any]):
         state = "failed" if self._error is not None else "done" if self.done() else "pending"
         return f"<Future {self.name} {state}>"
 
+    def __copy__(self) -> Future:
+        return self  # the pool would delete the result when the copy is dropped
+
     @property
     def name(self) -> str:
         """The task's name in `plesio tasks`, for example '3-17'. Once you have read it, the pool keeps the result longer."""

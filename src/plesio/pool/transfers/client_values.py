@@ -72,18 +72,11 @@ class ClientValues:
                 self._wanted[id] = SendResults(message.session, (id,), (ready.pop(id),))
         return SendResults(message.session, tuple(ready), tuple(ready.values()))
 
-    def close(self, round_trip: Callable[[], object], timeout_s: float) -> None:
+    def close(self, round_trip: Callable[[], object]) -> None:
         """Wait until the pool has handled the last releases, and close the bulk channels. `round_trip`: asks the pool."""
-
-        def wait() -> None:
+        if self._used:
             with contextlib.suppress(PlesioError, TimeoutError):
                 round_trip()
-
-        if self._used:  # in a thread, because `round_trip` reconnects without a limit if the pool is down
-            with contextlib.suppress(RuntimeError):  # newer Pythons start no thread while the program ends
-                thread = threading.Thread(target=wait, daemon=True)
-                thread.start()
-                thread.join(timeout_s)
         self._closed = True
         self._remote.close()
 

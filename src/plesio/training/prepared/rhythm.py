@@ -92,26 +92,7 @@ def warn_of_own_schedules(script: RunProgress) -> None:
 
 def rates_of(scheduler: Any) -> list[float]:
     """Return the rates that are numbers. Reading a tensor would wait for the GPU."""
-    return [group["lr"] for group in scheduler.optimizer.param_groups if isinstance(group.get("lr"), float)]
-
-
-def recorded_rates(scheduler: Any, step: Any) -> list[float]:
-    """Return the rates that a scheduler has last written; [] if its method `step` is not torch's, and may write others."""
-    return list(getattr(scheduler, "_last_lr", ())) if step.__module__ == SequentialLR.__module__ else []
-
-
-def keep_scale(scheduler: Any, edited: list[float], old: list[float], new: list[float] | None = None) -> None:
-    """Correct the optimizer's rates if the script has changed the scheduler's rates `old` to `edited`.
-
-    A script may multiply the rates after each call. It then relies on a scheduler that writes them once in each call.
-    So after a call without a step, write `old` again. After catching up to the rates `new`, apply the script's factor.
-    """
-    groups = scheduler.optimizer.param_groups
-    if edited == old or not len(edited) == len(old) == len(groups) or _own_rates(scheduler) != (new or old):
-        return
-    for group, own, before, now in zip(groups, edited, old, new or old, strict=True):
-        # If the script has assigned its rate, `own / before` is no real factor, and can be huge. So limit the result.
-        group["lr"] = min(now * own / before, max(now, own)) if new and before else now
+    return [group["lr"] for group in scheduler.optimizer.param_groups if isinstance(group.get("lr"), int | float)]
 
 
 def _own_rates(scheduler: Any) -> list[float]:
@@ -132,16 +113,72 @@ def _own_rates(scheduler: Any) -> list[float]:
         return []
 
 
-class LastCall:
-    """The script's last call of a scheduler. `passed`: the script's `passed` then; None if the call was in a replay.
+class RateEdits:
+    """Keeps the effect of a script that changes the optimizer's rates around its calls of a scheduler.
 
-    `rates`: the optimizer's rates after the scheduler's last step.
+    Such a script relies on one step in each call. But a call can take no step, and a schedule can catch up between calls.
+    `written`: the rates after the scheduler's last step. `has_changed`: whether that step has changed them.
     """
 
     def __init__(self) -> None:
+        self.written: list[float] = []
+        self.has_changed = False
+        self._found: list[float] = []  # the optimizer's rates before the steps
+        self._overwrites = False  # whether the steps of the last call have undone the script's change
+        self._moved: list[tuple[float, float]] = []  # for each rate: as the last call has left it, and after catching up
+
+    def is_edited(self, scheduler: Any) -> bool:
+        return rates_of(scheduler) != self.written
+
+    def before_steps(self, scheduler: Any, step: Any, is_call: bool) -> None:
+        """`step`: the scheduler's own method. A script may have restored the rates of its last call; move these forward."""
+        if not self.written and step.__module__ == SequentialLR.__module__:  # another `step` may write other rates
+            self.written = list(getattr(scheduler, "_last_lr", ()))
+        if is_call and len(self._moved) == len(rates_of(scheduler)) == len(groups := scheduler.optimizer.param_groups):
+            for group, (left, moved) in zip(groups, self._moved, strict=True):
+                group["lr"] = moved if group["lr"] == left else group["lr"]
+        self._found = rates_of(scheduler)
+
+    def after_steps(self, scheduler: Any, has_stepped: bool, is_call: bool, is_alone: bool) -> None:
+        """`is_alone`: whether the optimizer has no other scheduler."""
+        groups, old, found, now = scheduler.optimizer.param_groups, self.written, self._found, rates_of(scheduler)
+        if has_stepped:
+            self.written, self.has_changed = now, now != old
+        if not len(found) == len(old) == len(now) == len(groups):
+            self._moved = []
+        elif is_call:
+            if has_stepped:
+                undone = [4 * abs(x - y) < abs(own - y) for own, x, y in zip(found, now, old, strict=True) if own != y]
+                self._overwrites = is_alone and bool(undone) and all(undone)
+            elif found != old and self._ignores_edits(scheduler):
+                _write(groups, old)
+            self._moved = [(x, x) for x in rates_of(scheduler)] if is_alone else []
+        elif has_stepped and is_alone:
+            ignores = found != old and self._ignores_edits(scheduler)
+            self._moved = [
+                (left, x if ignores or own == moved or not own else moved * x / own)
+                for (left, moved), own, x in zip(self._moved, found, now, strict=False)
+            ]
+            if ignores:  # If the script has assigned its rate, `own / y` is no real factor, and can be huge. So limit it.
+                rates = zip(found, now, old, strict=True)
+                _write(groups, [min(x * own / y, max(x, own)) if y else x for own, x, y in rates])
+
+    def _ignores_edits(self, scheduler: Any) -> bool:
+        """Return whether the scheduler computes its rates without reading the optimizer's."""
+        return self._overwrites or _own_rates(scheduler) == self.written
+
+
+def _write(groups: list[dict[str, Any]], rates: list[float]) -> None:
+    for group, rate in zip(groups, rates, strict=True):
+        group["lr"] = rate
+
+
+class LastCall:
+    """The script's last call of a scheduler. `passed`: the script's `passed` then; None if the call was in a replay."""
+
+    def __init__(self) -> None:
         self.passed: int | None = None
-        self.rates: list[float] = []
-        self._has_changed = False  # whether that step has changed the rates
+        self.edits = RateEdits()
         self._pass_number = self._count = 0  # `_count`: the calls that the script's own counter may have decided
         self._is_within_pass = self._told = False  # the first: whether the pass had further steps after the call
 
@@ -150,14 +187,11 @@ class LastCall:
         self._pass_number = script.resumption.epochs_begun
         self._count = 0 if script.replaying or script.follows_steps else self._count + 1
 
-    def set_rates(self, rates: list[float]) -> None:
-        self.rates, self._has_changed = rates, rates != self.rates
-
     def check_stop(self, script: RunProgress, since: int, calls: int, done: int, name: str) -> None:
         """Warn once if the script's own counter has ended a schedule at a wrong step. `since`: steps since the call."""
         self._is_within_pass |= script.resumption.epochs_begun == self._pass_number and since > 0
         has_stopped = since >= SLACK and self._is_within_pass and self._count >= FEWEST_SAMPLES and not self._told
-        if has_stopped and self._has_changed and abs(done - calls) > max(2, 0.15 * calls):
+        if has_stopped and self.edits.has_changed and abs(done - calls) > max(2, 0.15 * calls):
             self._told = True
             logs.warn(STOPPED.format(name, calls, done))
 

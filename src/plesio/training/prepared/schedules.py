@@ -22,10 +22,7 @@ from plesio.training.prepared.rhythm import (
     LastCall,
     Rhythm,
     RunProgress,
-    keep_scale,
     position,
-    rates_of,
-    recorded_rates,
     warn_of_own_schedules,
 )
 from plesio.training.prepared.rhythm import Moment as Moment
@@ -160,7 +157,9 @@ class Following:
             return 0 if ends_epoch else self.due()
         self.last_call.check_stop(script, since, self.calls, self.done, type(scheduler).__name__)
         has_ended = self.last_call.passed not in (None, script.passed)  # an epoch has ended since the call
-        is_replaced = (since > 0 or has_ended) and rates_of(scheduler) != self.last_call.rates
+        # Only the script knows how it edits the rates after a call. So an edited schedule waits for the next call if it can.
+        can_wait = self.last_call.passed is not None and _is_alone(scheduler)
+        is_replaced = (since > 0 or has_ended or can_wait) and self.last_call.edits.is_edited(scheduler)
         if is_replaced or since > (len(script.optimizers) > 1):  # another optimizer's step may have followed the call
             return 0
         if ends_epoch:
@@ -321,7 +320,7 @@ def catch_up(*, ends_epoch: bool = False) -> None:
 def _step(scheduler: Any, times: int, is_call: bool = True) -> None:
     """Step a scheduler `times` times. OneCycleLR would refuse steps after its end, and a cosine would rise again."""
     step, following = _classes[type(scheduler)].step, _following[scheduler]
-    edited, old = rates_of(scheduler), following.last_call.rates or recorded_rates(scheduler, step)
+    following.last_call.edits.before_steps(scheduler, step, is_call)
     times = times if times >= 0 else following.done if _start_again(scheduler) else 0
     last, end = getattr(scheduler, "total_steps", None), following.early_end(scheduler)
     if last is None and end is not None and hasattr(scheduler, "T_max"):
@@ -335,12 +334,11 @@ def _step(scheduler: Any, times: int, is_call: bool = True) -> None:
                 step(scheduler)
     finally:
         _stepping.pop()
-    if times:
-        following.last_call.set_rates(rates_of(scheduler))
-    if is_call and not times:
-        keep_scale(scheduler, edited, old)
-    elif times and not is_call and sum(x.optimizer is scheduler.optimizer for x in _following) == 1:
-        keep_scale(scheduler, edited, old, following.last_call.rates)
+    following.last_call.edits.after_steps(scheduler, times > 0, is_call, _is_alone(scheduler))
+
+
+def _is_alone(scheduler: Any) -> bool:
+    return sum(x.optimizer is scheduler.optimizer for x in _following) == 1
 
 
 def _start_again(scheduler: Any) -> bool:
@@ -350,7 +348,7 @@ def _start_again(scheduler: Any) -> bool:
     """
     if not all(isinstance(group["lr"], float) for group in scheduler.optimizer.param_groups):
         return False
-    if hasattr(scheduler, "_schedulers") or sum(x.optimizer is scheduler.optimizer for x in _following) > 1:
+    if hasattr(scheduler, "_schedulers") or not _is_alone(scheduler):
         return False
     attributes, groups = _following[scheduler].start
     vars(scheduler).update(attributes)
