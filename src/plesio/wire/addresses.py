@@ -51,7 +51,12 @@ def describe(host: str, port: int) -> str:
     """Return an address for messages."""
     if host.startswith("/"):  # a Unix socket has no port
         return host
-    return f"the address in {host[1:]}" if host.startswith("@/") else f"{host}:{port}"
+    if not host.startswith("@/"):
+        return f"{host}:{port}"
+    try:
+        return "{}:{} (the leader)".format(*LeaderFile(Path(host[1:])).find())
+    except OSError, ValueError, WireError:
+        return f"the address in {host[1:]}"
 
 
 def split(host: str, port: int) -> list[HostPort]:

@@ -319,3 +319,9 @@ def test_a_hosts_own_worker_leaves_an_old_address_that_leads_to_the_new_leader(t
     (file := addresses.LeaderFile(tmp_path / "leader")).write(2, "new:1")
     file.watch(("old", 1), 2, (left := threading.Event()).is_set, left.set)
     assert left.wait(60)
+
+
+def test_a_message_names_the_leader_and_not_its_file(tmp_path: Path) -> None:
+    assert addresses.describe(f"@{tmp_path}/leader", 0) == f"the address in {tmp_path}/leader"
+    addresses.LeaderFile(tmp_path / "leader").write(3, "far:7700")
+    assert addresses.describe(f"@{tmp_path}/leader", 0) == "far:7700 (the leader)"

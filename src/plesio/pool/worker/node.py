@@ -92,7 +92,7 @@ class WorkerNode:
     ) -> None:
         self.settings = settings
         self.tls = tls
-        self._where = describe(settings.host, settings.port)
+        self._where = lambda: describe(settings.host, settings.port)
         self.other_ended = other_ended
         self.in_child = in_child
         self.on_check = on_check
@@ -189,7 +189,7 @@ class WorkerNode:
             elif isinstance(error, AccessRefused):
                 self._on_refused(error)
             elif not self._told and time.monotonic() >= self.quiet_until_s:
-                self.say(f"no pool answers at {self._where} ({error}); trying again")
+                self.say(f"no pool answers at {self._where()} ({error}); trying again")
                 self._told = "no answer"
 
     def _on_refused(self, error: AccessRefused) -> None:
@@ -205,7 +205,7 @@ class WorkerNode:
                 if slot.alive:
                     slot.kill(failures.LOST, "the pool's token has changed")
         elif plan not in self._told:
-            self.say(f"{self._where} now refuses this worker ({error}); {plan}")
+            self.say(f"{self._where()} now refuses this worker ({error}); {plan}")
             self._told += plan
 
     def _say_joined(self) -> None:
@@ -214,7 +214,7 @@ class WorkerNode:
         self._flaps = self._flaps + 1 if now_s - self._joined_s < FLAP_S else 0
         self._joined_s = now_s
         if self._flaps == 0:
-            self.say(f"joined the pool at {self._where} with {known.slots} slot{'s' * (known.slots != 1)}")
+            self.say(f"joined the pool at {self._where()} with {known.slots} slot{'s' * (known.slots != 1)}")
         elif self._flaps == FLAPS:
             self.say("the connection to the pool keeps breaking; if this is a training run's address, use `plesio join`")
 
