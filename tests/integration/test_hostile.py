@@ -302,7 +302,7 @@ async def pushes(it: Mallory) -> None:
     await it.refused("mallory: the digest of push")
     for base in (Version(1, 10**9), Version(99, 1)):
         await it.send_push(*it.push(bases=(base,)))
-    await it.refused("mallory: push", "base is a version that this run has not made")
+    await it.refused("mallory: push", "from a version that this run has not made")
     for wrong in ({"bases": ()}, {"tokens": -1}, {"step_s": float("nan")}, {"ended": (Span(0, 5, 5),)}):
         await it.send_push(*it.push(**wrong))
     for words in ("no valid base", "out of range", "time per step", "not valid"):

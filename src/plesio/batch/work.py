@@ -335,7 +335,7 @@ def _to_plain(value: Any) -> Any:
         return value.tolist()
     if isinstance(value, tuple):  # as a value, it would have become a list
         raise TypeError("a tuple cannot be a key in JSON; use texts as the keys of a dict")
-    raise TypeError(f"a {type(value).__name__} cannot be written as JSON; return plain values, such as a dict")
+    raise TypeError(f"the type {type(value).__name__} cannot be written as JSON; return plain values, such as a dict")
 
 
 def _in_microseconds(dtype: Any) -> Any:

@@ -301,7 +301,7 @@ def resume(
     if place := next((x for x in (run_dir, Path(folder.removeprefix("file://"))) if (x / POOLED_FILE).exists()), None):
         raise UserError(
             f"{place} is a pool's run; resume it with `{resume_command(place)}`. "
-            "This command would run its script on this machine, and any member of the pool could have chosen that script. "
+            "It is not resumed here, because any member of the pool could have chosen the script that would then run. "
             f"To continue a copy on this machine, check `script` and `argv` in its run.json, and delete its {POOLED_FILE}"
         )
     if ranks and spec.ranks == 1:

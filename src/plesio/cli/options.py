@@ -217,5 +217,5 @@ def read_kwargs(text: str) -> dict[str, Any]:
     """Read the JSON object that --kwargs gives. Raises UserError for any other text."""
     value = read_value(text)
     if not isinstance(value, dict):
-        raise UserError(f"--kwargs {text!r} is not a JSON object, e.g. '{{\"b\": 2}}'")
+        raise UserError(f"--kwargs {text!r} is not a JSON object; write one such as '{{\"b\": 2}}'")
     return value

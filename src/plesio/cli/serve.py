@@ -165,8 +165,8 @@ def _is_followed(model: str, stages: int) -> bool:
         return is_run(model)
     if not Path(model, "config.json").exists():
         raise UserError(
-            f"{model} has no model of transformers in its folder yet; with --stages or after --ranks, wait until the run "
-            "has ended, and name its folder"
+            f"{model} has no config.json yet. With --stages, or if the run uses --ranks, only its final model is served; "
+            "wait until the run has ended, and name its folder"
         )
     return False
 

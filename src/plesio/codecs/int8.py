@@ -1,4 +1,4 @@
-"""Int8: sends each value as an int8 multiple of its block's float32 scale (8.13 bits per value at block size 256)."""
+"""Int8: each block has a float32 scale. A value is sent as round(value / scale), in 8.13 bits at block size 256."""
 
 from __future__ import annotations
 

@@ -231,7 +231,7 @@ class SharedCallbacks:
         progress.completed = completed
 
     def _await_end(self) -> dict[str, Any]:
-        """Wait until the first learner has ended its training, begins a further epoch, or dies. Return the record."""
+        """Wait a limited time until the first learner ends, begins an epoch, or dies. Return its callbacks' state."""
         trainer = self._trainer
         all_end = trainer.fit_loop.epoch_loop.batch_progress.is_last_batch or 0 < trainer.max_steps <= self._run.step
         until_s = time.monotonic() + (WAIT_S if all_end or self._engine.arrivals.run_over else SHORT_WAIT_S)

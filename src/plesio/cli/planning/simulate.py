@@ -49,7 +49,7 @@ def simulate(
     from plesio.planning.wording import describe_simulation
 
     if picture is not None and picture.suffix.lower() != ".svg":
-        raise UserError(f"--picture writes SVG; name the file {picture.with_suffix('.svg').name}")
+        raise UserError(f"--picture writes SVG; name the file {picture.stem or 'run'}.svg")
     scenario = planning.load_scenario(file)
     scenario = replace(scenario, strategy=strategy or scenario.strategy, codec=codec or scenario.codec)
     result = planning.simulate(scenario, seed or 0)

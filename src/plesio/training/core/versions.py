@@ -231,7 +231,7 @@ class Versions:
             self.too_early.add(name)  # this process was restarted, and has no model to check the push with
             return False, []
         if push.base > self.newest:
-            raise WireError(f"push {seq}: its base is a version that this run has not made")
+            raise WireError(f"push {seq}: it was trained from a version that this run has not made")
         if push.base.lineage != self.lineage:
             return False, []  # the push was made before a roll-back; RollBack tells the learner what to do
         self._held_by[name] = [id for id in self._held_by.get(name, ()) if id in self.held]

@@ -40,7 +40,7 @@ def _has_command(folder: Path) -> bool:
 
 
 class Downloader(threading.Thread):
-    """Keeps the shared folder up to date whenever no other follower does. `error`: why this thread has given up."""
+    """Downloads weights into the shared folder. Only one follower downloads at a time. `error`: what has ended it."""
 
     def __init__(self, followed: FollowedRun, identity: str, shared: SharedWeights) -> None:
         super().__init__(name="plesio-follower", daemon=True)

@@ -174,7 +174,7 @@ class Follower:
     def files(self) -> dict[str, bytes]:
         """Return the current version as model.safetensors, config.json and so on. Only for a follower without models."""
         if self._models:
-            raise UserError("files() works only without a model; call plesio.follow(run) without one, or save it yourself")
+            raise UserError("files() needs a follower without a model; call plesio.follow(run), or save your model yourself")
         check_files({FILE + x: self._tensors[FILE + x] for x in config_names(self._tensors)})  # a peer may pose as the run
         return {name: b"".join(parts) for name, parts in model_files(self._tensors).items()}
 

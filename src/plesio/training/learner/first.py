@@ -39,10 +39,10 @@ TRAINED_ON = (
 
 
 class FirstRole:
-    """What the coordinator has told a learner about the role of the first learner.
+    """Tracks whether this learner is the first learner, whose script saves the files.
 
     If the first learner dies, its successor has the role at once, even while its script validates. If the first learner's
-    script ends by itself, the successor gets the role only when it trains on. Otherwise both would save the same result.
+    script ends by itself, the successor gets the role only with its next step. Otherwise both would save one result.
     `on_change`: gets the new value of `saves`. It runs on the main thread, or on the connection's thread.
     `steps`: returns how many steps this learner has taken.
     `restores_best`: whether plesio restores the best score in a restarted script, as it does for trainers.

@@ -144,9 +144,9 @@ class Following:
         if self.used and not self.warned and end < 0.95 * self.done - SLACK:
             self.warned = True
             logs.warn(
-                f"{type(scheduler).__name__} reached its end after {end} steps of all learners together, and the script "
-                "trained on with the last learning rate. The scheduler was made before run.prepare(...); if your script "
-                "counts its own steps, make the scheduler afterwards, so that it counts one learner's steps, too"
+                f"{type(scheduler).__name__} reached its end after {end} steps of all learners together, and the training "
+                "continued with the last learning rate. The scheduler was made before run.prepare(...); if your script "
+                "counts its own steps, make the scheduler afterwards"
             )
         return int(end)
 

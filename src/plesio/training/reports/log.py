@@ -58,7 +58,7 @@ def other_samples(learners: Sequence[str]) -> str:
 
 
 def data_warnings(identical: Sequence[str], others: Sequence[str]) -> tuple[str, ...]:
-    """Return the warnings about these learners; see `identical_updates` and `other_samples`."""
+    """Return up to two warnings: about learners with identical updates, and about learners with other samples."""
     return (*([identical_updates(identical)] if identical else []), *([other_samples(others)] if others else []))
 
 

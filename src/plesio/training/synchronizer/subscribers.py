@@ -67,7 +67,7 @@ class Subscriber:
         return sum(len(payload) for _, payload in self.queue if not isinstance(payload, StoredVersion))
 
     def drop_delivered(self) -> None:
-        """Free large versions that the learner's machine has received."""
+        """Free the versions that the learner's machine has received, if one of them is large."""
         large = any(isinstance(payload, bytes) and len(payload) > LARGE_BYTES for _, payload in self.sent)
         if large and not self.sends_now and not self.channel.undelivered_bytes():
             self.sent.clear()

@@ -1,4 +1,4 @@
-"""Follows the files of a run for the page. Each line is read once, and the run is never asked."""
+"""Reads the new lines of a run's files for the live page, without connecting to the run."""
 
 from __future__ import annotations
 
