@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
@@ -146,3 +147,22 @@ def test_append_is_all_or_nothing(tmp_path: Path) -> None:
     assert append(tmp_path / "x", b"one\n") == 4 and append(tmp_path / "x", b"two\n") == 8
     with pytest.raises(OSError, match="No space left"):
         append(Path("/dev/full"), json.dumps({}).encode())
+
+
+def test_no_entry_is_written_twice_if_the_coordinator_dies_after_a_stale_push(tmp_path: Path) -> None:
+    stale = f.ContributionVoided("a", 1, 2, (), "stale")
+    journal = [*map(merged, range(1, 10)), (10, 10.0, list[Fact]([stale]))]
+    for _ in range(2):
+        EventLog(tmp_path).open(journal, 10)
+    found = [event for event in read_events(tmp_path) if "seq" in event]
+    assert [event["seq"] for event in found] == list(range(1, 11)) and events.fact_of(found[-1]) == stale
+    assert any("push 2 of a was refused" in line for line in lines(tmp_path))
+
+
+def test_no_field_of_a_fact_replaces_the_head_of_its_line() -> None:
+    assert not {"seq", "unix_s", "type"} & {name for kind in get_args(f.AnyFact) for name in kind.__struct_fields__}
+
+
+def test_a_stale_push_in_an_older_file_is_read() -> None:
+    line = b'{"seq":2,"type":"ContributionVoided","name":"a","generation":1,"returned":[],"reason":"stale"}'
+    assert events.fact_of(events.parse(line) or {}) == f.ContributionVoided("a", 1, 2, (), "stale")

@@ -246,3 +246,33 @@ def test_a_schedule_loses_no_steps_if_the_script_restores_the_rate_before_each_c
 
     scaled_rates(lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9), 1, call)
     assert saved[-1][0] == 40 and [rate for _, rate in saved] == pytest.approx([0.9**step for step, _ in saved])
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize("calls_first", [False, True])
+def test_a_rate_that_the_script_assigns_between_epochs_is_not_taken_for_a_restored_one(calls_first: bool) -> None:
+    class WithLoader(Script):
+        moment = property(lambda self: schedules.Moment(self.steps, self.own_steps, self.steps))
+
+    script: Any = WithLoader(0, False)
+    script.resumption = SimpleNamespace(is_after_epoch=False, epoch=0, epochs_begun=0)
+    script.between_passes, script.stepped_schedules = False, {}
+    schedules._following.clear()
+    [optimizer] = script.optimizers
+    schedules._follow(scheduler := torch.optim.lr_scheduler.StepLR(optimizer, 10, 0.5), script, 1)
+    for step in range(1, 7):
+        if calls_first:
+            scheduler.step()
+            script.steps = 12 if step == 4 else script.steps
+        schedules.catch_up()
+        optimizer.step()
+        script.own_steps = script.own_batches = step
+        script.steps = max(step, script.steps)
+        if not calls_first:
+            scheduler.step()
+        if step == 4:  # the others have passed the milestone
+            script.steps = 12
+            schedules.catch_up(ends_epoch=True)
+            assert optimizer.param_groups[0]["lr"] == 0.5
+            optimizer.param_groups[0]["lr"] = 1.0
+    assert optimizer.param_groups[0]["lr"] == 1.0

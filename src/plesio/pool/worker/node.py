@@ -92,7 +92,7 @@ class WorkerNode:
     ) -> None:
         self.settings = settings
         self.tls = tls
-        self._where = lambda: describe(settings.host, settings.port)
+        self._where: Callable[[], str] = lambda: describe(settings.host, settings.port)
         self.other_ended = other_ended
         self.in_child = in_child
         self.on_check = on_check

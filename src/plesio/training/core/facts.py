@@ -74,7 +74,7 @@ class ContributionVoided(Fact, frozen=True):
 
     name: str
     generation: int
-    seq: int
+    push_seq: int  # not `seq`, because in events.jsonl that is the number of the journal entry
     returned: tuple[Span, ...]  # units of the push that are free again
     reason: str
     partial: tuple[Span, ...] = ()  # units of which an earlier push contains a part; they are never leased again

@@ -248,8 +248,8 @@ def _contribution_accepted(state: DurableRun, fact: f.ContributionAccepted) -> N
 
 def _contribution_voided(state: DurableRun, fact: f.ContributionVoided) -> None:
     member = state.members[fact.name]
-    member.seq = max(member.seq, fact.seq)
-    member.void(fact.seq)
+    member.seq = max(member.seq, fact.push_seq)
+    member.void(fact.push_seq)
     _take_back_leases(state, fact.returned, fact.partial)
 
 

@@ -130,13 +130,20 @@ class RateEdits:
     def is_edited(self, scheduler: Any) -> bool:
         return rates_of(scheduler) != self.written
 
+    def forget_moves(self) -> None:
+        """Take any rate that the next call finds as the script's choice, and not as a restored one."""
+        self._moved = []
+
     def before_steps(self, scheduler: Any, step: Any, is_call: bool) -> None:
         """`step`: the scheduler's own method. A script may have restored the rates of its last call; move these forward."""
         if not self.written and step.__module__ == SequentialLR.__module__:  # another `step` may write other rates
-            self.written = list(getattr(scheduler, "_last_lr", ()))
-        if is_call and len(self._moved) == len(rates_of(scheduler)) == len(groups := scheduler.optimizer.param_groups):
-            for group, (left, moved) in zip(groups, self._moved, strict=True):
-                group["lr"] = moved if group["lr"] == left else group["lr"]
+            self.written = [x for x in getattr(scheduler, "_last_lr", ()) if isinstance(x, int | float)]
+        if len(self._moved) == len(rates_of(scheduler)) == len(groups := scheduler.optimizer.param_groups):
+            for index, (left, moved) in enumerate(self._moved):
+                if groups[index]["lr"] == left and is_call:
+                    groups[index]["lr"] = moved
+                elif groups[index]["lr"] == left:  # the script has assigned this rate for the optimizer's step
+                    self._moved[index] = left, left
         self._found = rates_of(scheduler)
 
     def after_steps(self, scheduler: Any, has_stepped: bool, is_call: bool, is_alone: bool) -> None:

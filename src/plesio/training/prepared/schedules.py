@@ -315,6 +315,8 @@ def catch_up(*, ends_epoch: bool = False) -> None:
         if following.calls:
             following.settle(scheduler)
             _step(scheduler, following.due_without_call(scheduler, ends_epoch), is_call=False)
+            if ends_epoch and following.early:  # no step lies between the script's next assignment and its next call
+                following.last_call.edits.forget_moves()
 
 
 def _step(scheduler: Any, times: int, is_call: bool = True) -> None:

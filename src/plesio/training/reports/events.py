@@ -152,9 +152,12 @@ def read_metrics(run_dir: Path) -> list[Event]:
 def parse(row: bytes) -> Event | None:
     """Return the JSON object in a line; None if the line is damaged. No intact line is an empty object."""
     try:
-        return (_LIMITED if _HUGE.search(row) else _PLAIN).decode(row) or None
+        event = (_LIMITED if _HUGE.search(row) else _PLAIN).decode(row)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
+    if event.get("type") == "ContributionVoided":
+        event.setdefault("push_seq", event.get("seq"))  # an older plesio wrote the push's number as `seq`
+    return event or None
 
 
 def parse_all(rows: Iterable[bytes]) -> list[Event]:

@@ -166,7 +166,7 @@ _DESCRIPTIONS: dict[str, Callable[[Event], str]] = {
     "UnitsLeased": lambda e: f"{e['name']} leased {_units(e['spans'])}",
     "ContributionAccepted": _accepted,
     "ContributionVoided": lambda e: (
-        f"push {e['seq']} of {e['name']} was refused ({e['reason']}): {_units(e['returned'])} returned"
+        f"push {e['push_seq']} of {e['name']} was refused ({e['reason']}): {_units(e['returned'])} returned"
     ),
     "RoundClosed": _closed,
     "VersionMerged": lambda e: f"{_version(e['version'])} was merged",

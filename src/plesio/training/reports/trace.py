@@ -96,8 +96,11 @@ def build(reports: Iterable[Line], events: Sequence[Event], max_spans: int = MAX
     begun_us = min([*(s.begun_us for s in kept), *(int(e["unix_s"] * 1e6) for e in events)], default=0)
     pids = _pids({COORDINATOR, SYNCHRONIZER, *dropped})
     out = _names(pids, dropped)
+    by_process: dict[str, list[TrackSpan]] = {process: [] for process in pids}
+    for span in kept:
+        by_process[span.process].append(span)
     for process, pid in pids.items():
-        out += _tracks(process, pid, [s for s in kept if s.process == process], begun_us)
+        out += _tracks(process, pid, by_process[process], begun_us)
     out += _facts(events, begun_us)
     out += _arrows(kept, events, pids, begun_us)
     traced = Traced(len(kept), sum(dropped.values()), len(spans) - len(kept))

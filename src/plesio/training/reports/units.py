@@ -100,7 +100,7 @@ class UnitCount(msgspec.Struct):
     def void(self, fact: Event) -> None:
         """Update the counts after a ContributionVoided fact. Its `partial`: units that an earlier push contains in part."""
         self._return(fact["returned"])
-        self._mark_partial(fact.get("partial", ()), (fact["name"], fact["generation"], fact["seq"]))
+        self._mark_partial(fact.get("partial", ()), (fact["name"], fact["generation"], fact["push_seq"]))
 
     def roll_back(self, fact: Event) -> None:
         """Update the counts after RolledBack. Uncommitted units that the fact does not list are added to `missing`."""
