@@ -255,6 +255,7 @@ class Run(StateKeeper):
         If the dict has the key `loss`, the run shows this value as the held-out loss, unless it has an `evaluate` function.
         Learners share the work if they call this method from the same line, at the same point of the training. Otherwise
         each measures all data. Call it after a training loop if you can, because all learners have the same model then.
+        But each learner has its own EMA, so the result for an EMA can come from another learner's EMA.
         """
         from plesio.training.prepared.evaluation import evaluate, next_name
 

@@ -61,6 +61,7 @@ TRAINED_COPY = (
 DISAGREE = (
     "ReduceLROnPlateau has lowered the rate in one learner but not in another, because they give it different losses. A "
     "learner's mean training loss covers only its own batches, so it is noisy, and can lower the rate far too early. "
+    "The loss of an EMA differs, too, because each learner has its own EMA. "
     "Give the scheduler a loss that is the same in all learners, such as the result of `run.evaluate_on(...)`"
 )
 WATCHED_STEPS = 3
