@@ -254,8 +254,7 @@ class Run(StateKeeper):
         If samples have several rows and `collate_fn` concatenates them (`torch.cat`), the mean is over all rows instead.
         If the dict has the key `loss`, the run shows this value as the held-out loss, unless it has an `evaluate` function.
         Learners share the work if they call this method from the same line, at the same point of the training. Otherwise
-        each measures all data. Call it after a training loop if you can, because all learners have the same model then.
-        But each learner has its own EMA, so the result for an EMA can come from another learner's EMA.
+        each measures all data. Best call it after a training loop: the models are equal then, but EMAs differ.
         """
         from plesio.training.prepared.evaluation import evaluate, next_name
 
