@@ -12,7 +12,8 @@ from plesio.pool.core.transaction import VolatilePool
 AGAIN_S = 600.0  # the least time between two equal warnings
 MAX_WARNINGS = 20  # for different functions within AGAIN_S
 UNIMPORTABLE = (
-    "a task of {} has failed, because no worker can import it; perhaps its name is wrong, or its code was edited. "
+    "a task of {} has failed, because no worker can import it; perhaps its name is wrong, its code was edited, or its "
+    "module raises an error. "
     "`plesio tasks dead` shows the reason, and `plesio tasks retry` runs the task with the present code"
 )
 

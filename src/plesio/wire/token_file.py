@@ -85,7 +85,7 @@ def read(path: Path) -> str:
         token = permissions.read(path).decode().strip()
         others = stat.S_IMODE(path.stat().st_mode) & 0o077
     except (OSError, UnicodeDecodeError) as error:
-        if isinstance(error, FileNotFoundError) and re.fullmatch(r"[\w-]{32,}", str(path)):
+        if isinstance(error, FileNotFoundError) and re.fullmatch(r"[\w-]{32,}\s*", str(path)):
             raise UserError("the token file does not exist, and its name looks like a token; give the file's path") from None
         raise UserError(f"cannot read token file {path}: {error}; copy it from the coordinator's machine") from error
     if others:

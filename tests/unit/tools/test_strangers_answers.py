@@ -313,9 +313,10 @@ def test_a_failed_task_sends_no_control_characters_to_the_terminal(capsys: pytes
     assert "ValueError: ?[2J" in capsys.readouterr().err
 
 
-def test_a_token_that_is_given_as_a_files_name_is_not_printed() -> None:
+@pytest.mark.parametrize("end", ["", "\n"])
+def test_a_token_that_is_given_as_a_files_name_is_not_printed(end: str) -> None:
     with pytest.raises(UserError, match="looks like a token") as caught:
-        plesio.connect("127.0.0.1:1", token_file=(token := "5ec2e7" * 7))
+        plesio.connect("127.0.0.1:1", token_file=(token := "5ec2e7" * 7) + end)
     assert token not in "".join(traceback.format_exception(caught.value))
 
 

@@ -15,7 +15,7 @@ CLOSED = (
 REWOUND = (
     "the pool at {} has gone back to an earlier state, probably through a deleted folder, a restored backup or a power "
     "cut. This client has lost its locks, counters and events may have older values, and tasks and messages may be lost "
-    "or repeated; check them"
+    "or repeated; check them. Subscriptions may be lost, too, so call `topic.subscribe` again"
 )
 WAITS_FOR_TASKS = (
     "waiting for unfinished tasks ({}); `plesio tasks ls` lists them. To end without them, the program can call "
