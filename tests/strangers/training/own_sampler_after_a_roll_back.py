@@ -3,6 +3,7 @@
 # prints: every sample was trained once: True
 """The run goes back across the ends of epochs, whose samples `set_epoch` chooses. Each sample changes its own weight."""
 
+import json
 import sys
 import time
 from pathlib import Path
@@ -33,7 +34,11 @@ class NewSamples(Sampler):
 if sys.argv[1:]:
     print(Path("out").read_text())
     weight = load_file("runs/r/model.safetensors")["weight"]
-    print("every sample was trained once:", weight.flatten().tolist() == [0.5] * ALL)
+    # While one learner rejoins after the roll-back, the other can take rounds alone. Their samples get the whole step.
+    events = map(json.loads, Path("runs/r/events.jsonl").read_text().splitlines())
+    rounds = {event["version"][1]: event for event in events if event["type"] == "RoundClosed"}
+    alone = sum(event["tokens"] for event in rounds.values() if event["contributors"] == 1)
+    print("every sample was trained once:", sorted(weight.flatten().tolist()) == [0.5] * (ALL - alone) + [1.0] * alone)
 else:
     model = torch.nn.Embedding(ALL, 1, _weight=torch.zeros(ALL, 1))
     optimizer, sampler = torch.optim.SGD(model.parameters(), lr=1.0), NewSamples()
