@@ -40,7 +40,7 @@ def _has_command(folder: Path) -> bool:
 
 
 class Downloader(threading.Thread):
-    """Downloads weights into the shared folder. Only one follower downloads at a time. `error`: what has ended it."""
+    """Downloads weights into the shared folder. One follower does so at a time. `error`: why this thread has ended."""
 
     def __init__(self, followed: FollowedRun, identity: str, shared: SharedWeights) -> None:
         super().__init__(name="plesio-follower", daemon=True)
