@@ -125,7 +125,7 @@ class PlesioStrategy(SingleDeviceStrategy):
     def setup_environment(self) -> None:
         """Let one learner after the other call `prepare_data`, which Lightning calls next.
 
-        Usually only one of them has work there. All must still have the same random numbers when `setup` splits the data.
+        Usually only one prepares the data. The random state is restored afterwards, so that all split the data alike.
         """
         super().setup_environment()
         if self.run.alone:

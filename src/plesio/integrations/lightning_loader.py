@@ -94,7 +94,10 @@ class EpochLoader:
             self._divided.accumulation.fills = False  # Lightning's loop ends with the last real batch
 
     def _must_split(self) -> bool:
-        """Return whether learners take equal parts and Lightning reloads the loader. Dealing would lose data at reloads."""
+        """Return whether each learner needs a fixed part of the batches, because Lightning reloads the loader.
+
+        This applies if learners take equal parts. Handing out batches on demand would lose data at each reload.
+        """
         reloads = bool(self._trainer.reload_dataloaders_every_n_epochs)
         return reloads and isinstance(self._loader, DataLoader) and self._equal_part() is not None
 

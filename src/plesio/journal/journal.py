@@ -162,9 +162,9 @@ class Journal[Fact, State]:
         self.seq = await self.store.append(self.epoch, self.seq, blob)
 
     async def compact(self, state: State, before: Callable[[], Awaitable[None]] | None = None) -> None:
-        """If a snapshot is due, await `before`, save `state` and delete old batches. `state` must include the last batch.
+        """If a snapshot is due: await the callback `before`, save `state`, and delete old batches of facts.
 
-        A state above MAX_SNAPSHOT_BYTES gets no snapshot.
+        `state` must include all appended facts. A state above MAX_SNAPSHOT_BYTES gets no snapshot.
         """
         rule = self._compaction
         if rule.batches:

@@ -35,7 +35,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import TOKENS_PER_S
 from plesio.pool.core.state import POOL, DurablePool
 from plesio.pool.core.transaction import Policies, PoolState
-from plesio.pool.letter_warnings import LetterWarnings
+from plesio.pool.host_warnings import HostWarnings
 from plesio.pool.outbox import Outbox
 from plesio.pool.queries import answer
 from plesio.pool.segments import Segments, shares_in
@@ -100,7 +100,7 @@ class PoolCoordinator:
         self.inbox_bytes = 0
         self.must_tick = False
         self.listed = False  # whether a client was refused with NO_LISTS
-        self.letter_warnings = LetterWarnings()
+        self.host_warnings = HostWarnings()
         self.arrived = asyncio.Event()
         self.outbox = Outbox(self._on_too_large)
         self.failure: Exception | None = None
@@ -261,7 +261,7 @@ class PoolCoordinator:
             self.segments.sync(batch)
         facts, effects = await self.driver.handle(batch, time.time())
         self.segments.update(self.state.durable, batch, facts, effects)
-        for warning in self.letter_warnings.take(self.state.volatile):
+        for warning in self.host_warnings.take(self.state.volatile):
             self.say(f"warning: {warning}")
         for effect in effects:
             self._carry_out(effect)

@@ -213,7 +213,7 @@ def connect(
     """Connect and authenticate. Raises the same exceptions as `channel.connect`.
 
     `host`: a name, an address, a list (see addresses.py), or the path of a Unix socket (then without TLS).
-    `role`: what this client is, such as "slot". `answer_s`: how many seconds to wait for the server's reply.
+    `role`: what this client is, such as "slot". `answer_s`: how many seconds to wait for each of the server's replies.
     `kind`: "control", or "bulk" for a channel that is read with `receive_frame`. `journal_id`: see Greeting.
     """
     if is_list(host):
@@ -225,10 +225,10 @@ def connect(
         return channel
     local = host.startswith("/")
     where = host if local else f"{host}:{port}"
-    sock = socket.socket(socket.AF_UNIX) if local else dial(host, port, CONNECT_S)
+    sock = socket.socket(socket.AF_UNIX) if local else dial(host, port, min(CONNECT_S, answer_s))
     try:
+        sock.settimeout(CONNECT_S)
         if local:
-            sock.settimeout(CONNECT_S)
             sock.connect(host)
         set_options(sock)
         ends = sock.getsockname(), sock.getpeername()

@@ -34,7 +34,8 @@ DEAD_S = 15.0  # a connection counts as lost when the peer's machine has not ans
 class Ticket(NamedTuple):
     """A key for one client, which replaces the token in its handshakes. Other holders of the token cannot compute it.
 
-    A server computes `key` from `name` and its ticket secret. So only servers with that secret can answer this client.
+    A server computes `key` from `name`, the token and its ticket secret. So only servers with that secret can complete
+    a handshake with this client.
     """
 
     name: str

@@ -13,6 +13,7 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import MESSAGE, QueueChange, Recipe, task_id
 from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.state import freeze
+from plesio.pool.host_warnings import LOST, HostWarnings
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
 from plesio.pool.task_waits import explain_lock_waits
@@ -228,6 +229,39 @@ def test_a_snapshot_keeps_which_task_has_a_key() -> None:
 
 
 # -- slots
+
+
+def test_a_slot_keeps_its_task_although_its_node_finds_a_new_leader_seconds_later() -> None:
+    pool = Bench("x")
+    pool.submit(1)
+    pool.restart()
+    pool.handle(s.SlotUp("x", "node of x", "1", (), (task_id(1, 1),)))
+    for _ in range(6):
+        pool.wait(1.0)
+    assert pool.task(1).state is TaskState.LEASED
+    pool.handle(s.NodeUp("node of x", (("x", "1"),)))
+    pool.wait(3.0)
+    assert pool.task(1).state is TaskState.READY, "after the node's first heartbeat, the usual deadline holds"
+
+
+@pytest.mark.parametrize(
+    ("end", "is_lost"),
+    [
+        ([], True),
+        ([s.SlotLost("x", "1"), s.NodeLost("node of x")], True),
+        ([s.NodeLost("node of x"), s.SlotLost("x", "1")], True),
+        ([s.SlotLost("x", "1"), s.SlotExited("x", "1", 0, failures.LEFT, ""), s.NodeLost("node of x")], False),
+        ([s.SlotExited("x", "1", 0, failures.LEFT, ""), s.NodeLost("node of x"), s.SlotLost("x", "1")], False),
+    ],
+)
+def test_a_host_warns_once_of_a_lost_worker_but_not_of_one_that_leaves(end: list[s.Stimulus], is_lost: bool) -> None:
+    pool, warnings, said = Bench(), HostWarnings(), list[str]()
+    for _ in range(2):
+        pool.slot_up("x")
+        pool.handle(*end)
+        pool.wait(3.0)
+        said += warnings.take(pool.state.volatile)
+    assert said == [LOST.format("node of x")] * is_lost
 
 
 def test_after_a_restart_each_returned_task_is_leased_once() -> None:

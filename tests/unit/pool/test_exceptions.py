@@ -20,7 +20,7 @@ from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.transaction import VolatilePool
 from plesio.pool.exceptions import SentException, class_names, pack, raised_classes, reported, unpack
-from plesio.pool.letter_warnings import AGAIN_S, LetterWarnings
+from plesio.pool.host_warnings import AGAIN_S, HostWarnings
 from plesio.pool.worker.functions import describe_error
 from plesio.values import encode
 from tests.pool_by_hand import ANN, Bench
@@ -156,7 +156,7 @@ def test_a_program_can_raise_a_new_error_of_the_same_type(kind: type[Exception])
 
 
 def test_the_warning_of_one_function_does_not_hide_that_of_another() -> None:
-    warnings, volatile, counts = LetterWarnings(), VolatilePool(), []
+    warnings, volatile, counts = HostWarnings(), VolatilePool(), []
     for volatile.ticked_s, volatile.unimportable in (0.0, "a:typo"), (1.0, "a:edited"), (2.0, "a:typo"), (AGAIN_S, "a:typo"):
         counts.append(len(list(warnings.take(volatile))))
     assert counts == [1, 1, 0, 1]

@@ -11,7 +11,7 @@ from plesio.pool.core import retention
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import Recipe, task_id
 from plesio.pool.core.retention import segment_bytes
-from plesio.pool.letter_warnings import LetterWarnings
+from plesio.pool.host_warnings import HostWarnings
 from plesio.pool.segments import shares_in
 from plesio.values import encode
 from tests.pool_by_hand import ANN, FN, Bench
@@ -82,7 +82,7 @@ def test_the_large_values_of_dead_letters_are_bounded(monkeypatch: pytest.Monkey
         assert set(tasks.records) == {task_id(1, number) for number in (1, 2, 4, 5, 6, 7, 8)}
     pool.handle(s.Revive(letters))
     assert [pool.task(number).ended for number in (4, 6, 8)] == [True, False, False]
-    warnings = LetterWarnings()
+    warnings = HostWarnings()
     assert [list(warnings.take(pool.state.volatile)) for _ in range(2)] == [[retention.FREED], []]
 
 

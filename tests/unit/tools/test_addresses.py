@@ -325,3 +325,9 @@ def test_a_message_names_the_leader_and_not_its_file(tmp_path: Path) -> None:
     assert addresses.describe(f"@{tmp_path}/leader", 0) == f"the address in {tmp_path}/leader"
     addresses.LeaderFile(tmp_path / "leader").write(3, "far:7700")
     assert addresses.describe(f"@{tmp_path}/leader", 0) == "far:7700 (the leader)"
+
+
+def test_a_short_attempt_does_not_wait_longer_for_a_machine_that_is_cut_off() -> None:
+    with mock.patch("socket.create_connection", side_effect=TimeoutError) as dial, pytest.raises(TimeoutError):
+        blocking.connect("127.0.0.1", 1, "token", "node", answer_s=1.0)
+    assert dial.call_args.kwargs["timeout"] == 1.0

@@ -36,7 +36,10 @@ class ClosingLink(Protocol):
 
 
 def close_after_handler(link: ClosingLink, keep_results: bool) -> None:
-    """Close in a thread, which goes on when the interrupted call has freed its locks. Python's exit waits for it."""
+    """Close the client in a new thread, because a signal handler or `__del__` has interrupted one of the client's calls.
+
+    The thread waits until that call releases its locks. Python waits for the thread before it exits.
+    """
     if link.closer is None:
         link.closer = threading.Thread(target=link.close, args=(keep_results,), name="plesio-close", daemon=False)
         link.closer.start()

@@ -24,6 +24,7 @@ MAX_BACKOFF_S, MAX_GROWTH = 60.0, 32
 TIMEOUT_CLASSES = ("builtins:TimeoutError", "builtins:Exception")
 # These failures only requeue a task that has `yields_s`. Here, CANCELLED means that the pool stopped a single attempt.
 PREEMPTED = (failures.CANCELLED, failures.LOST, failures.CRASHED)
+NODE_S = 6.0  # a node may connect this much later than its slots, because it can still be waiting for a former leader
 IMPORT_AGAIN_S = 10.0  # a node that could not import a function gets no task of it for this long
 WEIGHT = 0.3  # weight of the newest measurement in a function's average cost; a slot's speed uses 0.3 * WEIGHT
 
@@ -82,6 +83,7 @@ def node_lost(tx: PoolTransaction, stimulus: s.NodeLost) -> None:
     for record in _slots_of(tx, stimulus.node):
         if record.name not in tx.volatile.slots:
             end_slot(tx, record, "its node is gone")
+            tx.volatile.lost_nodes.add(record.node)
 
 
 def slot_up(tx: PoolTransaction, stimulus: s.SlotUp) -> None:
@@ -101,7 +103,7 @@ def slot_up(tx: PoolTransaction, stimulus: s.SlotUp) -> None:
     if record is None:
         tx.emit(f.SlotJoined(name, stimulus.node, stimulus.incarnation, stimulus.tags))
     record = tx.durable.slots[name]
-    tx.volatile.slot_heartbeats[name] = Heartbeats(tx.now_s)
+    tx.volatile.slot_heartbeats[name] = Heartbeats(tx.now_s + (0 if record.node in tx.volatile.node_heartbeats else NODE_S))
     slot = tx.volatile.slots[name] = SlotSchedule(name, record.node, record.tags, tx.now_s)
     tx.volatile.absent.pop(name, None)
     _forget_copies(tx, name)
@@ -129,6 +131,7 @@ def slot_lost(tx: PoolTransaction, stimulus: s.SlotLost) -> None:
         end_slot(tx, record, failures.LEFT if slot.exited == failures.LEFT else "lost", cause=slot.exit_message)
     elif record.node not in tx.volatile.node_heartbeats:
         end_slot(tx, record, "lost")
+        tx.volatile.lost_nodes.add(record.node)
 
 
 def slot_exited(tx: PoolTransaction, stimulus: s.SlotExited) -> None:
@@ -383,6 +386,7 @@ def end_suspected(tx: PoolTransaction) -> None:
                 tx.volatile.silent_nodes.add(record.node)
                 tx.order(e.Disconnect(record.name))
             end_slot(tx, record, "silent")
+            tx.volatile.lost_nodes.add(record.node)
 
 
 def _find_slot(tx: PoolTransaction, name: str, incarnation: str) -> SlotRecord | None:

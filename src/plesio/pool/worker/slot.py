@@ -322,7 +322,7 @@ class WorkerSlot:
             self._send_reliably(s.Failed(known.slot, known.incarnation, item.id, kind, message, item.attempt, classes, data))
 
     def _add_progress(self, id: int, value: bytes) -> None:
-        """Let the thread send a task's progress. The task must not send it, because a signal could interrupt the message."""
+        """Store a task's progress for `_flush_while_running`. If the task sent it, a signal could interrupt the sending."""
         self._progress[id] = value
         if not self.flush_soon.is_set():
             self.flush_soon.set()

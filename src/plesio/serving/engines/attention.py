@@ -20,10 +20,10 @@ UNSUPPORTED = ("softcap", "s_aux", "position_bias", "indices")
 
 
 class KeyValueCache:
-    """The keys and the values of each layer, in turns. Each tensor is (rows, key heads, capacity, head width).
+    """The attention cache: the keys of layer 0, its values, the keys of layer 1, and so on.
 
-    A negative row is the beginning of a sequence that is kept for later prompts. `changes`: if it is a list, it collects
-    the arguments of `change`, for the caches of other stages.
+    Each tensor is (rows, key heads, capacity, head width). A negative row number names a prefix that is stored separately
+    for later prompts. If `changes` is a list, `change` records its calls there, so that other stages can repeat them.
     """
 
     def __init__(self) -> None:

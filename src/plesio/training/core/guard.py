@@ -22,10 +22,10 @@ MEASURE_WAIT_S = 10.0  # a run waits at least this long for the held-out loss of
 
 
 def react(tx: RunTransaction) -> bool:
-    """Remove the outer momentum, or go back to the best version, if the losses require it.
+    """If the losses get worse, first remove the outer momentum. If that does not help, roll back to the best version.
 
-    Returns True if going back must wait until the newest version is committed. Dropping an uncommitted version could
-    free units of a data epoch that the scripts have already ended.
+    Returns True if the roll-back must wait until the newest version is committed. Otherwise, the run could hand out
+    data again for an epoch that the scripts have finished.
     """
     durable, losses = tx.durable, tx.durable.losses
     assert durable.merged is not None

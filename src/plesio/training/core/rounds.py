@@ -176,7 +176,7 @@ def _clocks(tx: RunTransaction, names: Iterable[str], pushes: Iterable[Contribut
 
 
 def _factors(tx: RunTransaction, held: list[Contribution], every: float) -> tuple[float, ...]:
-    """Weigh the pushes: return their factors from `merge.weights`. For deltas, multiply them by `_share_of_round`.
+    """Weigh the pushes: return each one's factor from `merge.weights`. A delta's factor is multiplied by `_share_of_round`.
 
     In the first round of each fragment, `start.first_share` can reduce the factors of deltas further.
     `every`: the mean number of local steps that a delta covers.

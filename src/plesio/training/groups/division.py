@@ -70,7 +70,10 @@ class Division:
         return [rank for rank, one in enumerate(self.layouts) if one.places.get(name) == place and all(place.shape)]
 
     def _check_values(self, wholes: set[tuple[str, tuple[int, ...]]], modules: list[nn.Module]) -> None:
-        """`modules`: those whose embeddings may be tied to a parameter of another rank. `run.stage` has checked its own."""
+        """Raise UserError if ranks have different parameters under one name, or if they seem to share a tied embedding.
+
+        `modules`: where to look for embeddings. It is empty after `run.stage`, which checks tied weights itself.
+        """
         tables = {id(module.weight) for module in modules if isinstance(module, nn.Embedding)}
         own = {name: _checksum(local(x)) for name, x in self.parameters.items()}
         found = self.ranks.gather("values", own)

@@ -1,4 +1,4 @@
-"""Warnings about dead letters, which `plesio up` prints because the programs that submitted the tasks may have ended."""
+"""Warnings about dead letters and lost workers. `plesio up` prints them, because no client may be there to hear of them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from plesio.pool.core.retention import DISPLACED, FREED
 from plesio.pool.core.transaction import VolatilePool
 
 AGAIN_S = 600.0  # the least time between two equal warnings
-MAX_WARNINGS = 20  # for different functions within AGAIN_S
+MAX_WARNINGS = 20  # of one kind within AGAIN_S
+LOST = "the worker {} has ended or does not answer, so its tasks go back to the queue; `plesio top` shows if it returns"
 UNIMPORTABLE = (
     "a task of {} has failed, because no worker can import it; perhaps its name is wrong, its code was edited, or its "
     "module raises an error. "
@@ -18,13 +19,13 @@ UNIMPORTABLE = (
 )
 
 
-class LetterWarnings:
+class HostWarnings:
     """Remembers which warnings a coordinator has printed. Owned by its event loop."""
 
     def __init__(self) -> None:
         self._told_of_displaced = False
         self._freed_s = -math.inf  # when the warning FREED was last due
-        self._warned_s: dict[str, float] = {}  # by function
+        self._warned_s: dict[str, dict[str, float]] = {}  # by warning, then by the name of the function or worker
 
     def take(self, volatile: VolatilePool) -> Iterator[str]:
         """Yield the warnings that are due, and clear their flags in `volatile`."""
@@ -36,9 +37,14 @@ class LetterWarnings:
             self._freed_s = volatile.ticked_s
             yield FREED
         fn, volatile.unimportable = volatile.unimportable, ""
-        if not fn or fn.startswith("plesio."):  # a map or a run reports the failures of plesio's own tasks
-            return
-        self._warned_s = {name: at_s for name, at_s in self._warned_s.items() if volatile.ticked_s - at_s < AGAIN_S}
-        if fn not in self._warned_s and len(self._warned_s) < MAX_WARNINGS:
-            self._warned_s[fn] = volatile.ticked_s
-            yield UNIMPORTABLE.format(printable_lines(fn[:200]).replace("\n", " "))
+        if fn and not fn.startswith("plesio."):  # a map or a run reports the failures of plesio's own tasks
+            yield from self._unless_repeated(UNIMPORTABLE, fn, volatile.ticked_s)
+        while volatile.lost_nodes:
+            yield from self._unless_repeated(LOST, volatile.lost_nodes.pop(), volatile.ticked_s)
+
+    def _unless_repeated(self, warning: str, name: str, now_s: float) -> Iterator[str]:
+        recent = {x: at_s for x, at_s in self._warned_s.get(warning, {}).items() if now_s - at_s < AGAIN_S}
+        self._warned_s[warning] = recent
+        if name not in recent and len(recent) < MAX_WARNINGS:
+            recent[name] = now_s
+            yield warning.format(printable_lines(name[:200]).replace("\n", " "))
