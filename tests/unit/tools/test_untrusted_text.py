@@ -11,6 +11,7 @@ import pytest
 from plesio.cli.output import say, show_record, show_rows
 from plesio.cli.watching.commands import log
 from plesio.errors import UserError
+from plesio.pool.core.options import id_of
 from plesio.web.head_limits import LimitedParser
 from plesio.web.page.tasks_view import task_view
 
@@ -32,6 +33,9 @@ def test_the_page_does_not_repeat_the_name_of_an_unknown_task() -> None:
     pool.ask.side_effect = UserError("no task 1800-5550199 exists")
     with pytest.raises(UserError, match="^no task of this name exists$"):
         task_view("pool", pool, "1800-5550199")
+    pool.ask.side_effect = lambda _, name: id_of(name)
+    with pytest.raises(UserError, match="^this is not the name of a task"):
+        task_view("pool", pool, "0049-8005550123456")
 
 
 @pytest.mark.parametrize("step", [1, 2, 3, 1000])

@@ -183,7 +183,7 @@ def test_a_decay_has_ended_when_its_rate_stays_constant(every: int, follows_step
     optimizer, last = torch.optim.SGD([torch.zeros(1)]), LastRate()
     for calls in range(100):
         optimizer.param_groups[0]["lr"] = 100 - min(calls, 50) // every
-        found = last.since(optimizer, 2 * calls, calls, follows_steps)
+        found = last.end(SimpleNamespace(optimizer=optimizer), 2 * calls, calls, follows_steps)
     assert found == end
 
 

@@ -5,21 +5,19 @@ from __future__ import annotations
 import functools
 import sys
 import time
-import weakref
-from collections import Counter, deque
+from collections import deque
 from numbers import Real
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from plesio.processes import logs
 from plesio.training.core.evaluations import NEWEST, RATES
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
-from plesio.training.prepared.restarts import NewestPlateau, PlateauCheck
-from plesio.training.prepared.schedules import catch_up, parameters_of
+from plesio.training.prepared.restarts import RatedScript
+from plesio.training.prepared.schedules import catch_up
 
 GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
 DIFFERENT = (
@@ -30,11 +28,6 @@ WENT_BACK = (
     "the run has gone back to a snapshot from an earlier epoch. So this loop of the script also gets the lost batches. "
     "Steps on them use the learning rates that this learner had then; the script's other variables keep their present "
     "values. If the script has changed the model between these epochs, that change is lost"
-)
-UNKNOWN = (
-    "this learner has replayed the finished epochs, but the run no longer knows the state of ReduceLROnPlateau. So the "
-    "scheduler begins anew. The learning rate does, too, unless this learner has said that it continues with the run's. "
-    "To keep both, save and load the optimizer and the scheduler in your own checkpoint"
 )
 UNFINISHED = (
     "the learning rate has ended at {:.0%} of its highest value. The schedule has reached only step {}, because `run.step`, "
@@ -53,91 +46,6 @@ LASTS = 6  # in multiples of NEAR; see `RateCheck._is_certain`
 HIGH = 0.3  # a schedule that ends above this share of its highest rate has probably not ended
 KEPT_CHANGES = 20_000  # of the learning rates
 GroupKey = tuple[int, int]  # the ids of a parameter group's optimizer, and of its first parameter
-
-
-class RatedScript(Protocol):
-    """What these classes need to know about a script; see PreparedScript."""
-
-    engine: LearnerEngine
-    optimizers: list[Optimizer]
-    replaying: bool
-    equal_parts: bool
-    between_passes: bool
-
-    @property
-    def resumed(self) -> bool: ...
-
-
-class Plateaus:
-    """Replaces `ReduceLROnPlateau.step` in a learner's process, because schedulers have no hooks.
-
-    A late learner's scheduler would take the replay for a plateau. So the other learners tell the coordinator their
-    scheduler's state after each epoch, and the late learner loads this state instead of stepping.
-    """
-
-    def __init__(self, script: RatedScript) -> None:
-        self._script = script
-        self._numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # in the order of first use
-        self._count, self._check = 0, PlateauCheck(script.engine)
-        self._behind: Counter[int] = Counter()  # scheduler -> how many steps of replayed epochs it lacks
-        self._warned = False
-        self._own_step = ReduceLROnPlateau.step
-        self._newest: list[NewestPlateau] = []
-
-    def install(self, run: str) -> None:
-        """`run`: identifies the run."""
-        engine = self._script.engine
-        if not engine.replica.layout.places:  # the ranks of a learner could disagree
-            self._newest = [NewestPlateau(engine, x, index, run) for index, x in enumerate(self._script.optimizers)]
-        for newest in self._newest:
-            newest.ask()
-        ReduceLROnPlateau.step = lambda *args, **kwargs: self._step(*args, **kwargs)  # type: ignore[method-assign]
-
-    def before_step(self, *, counts: bool) -> None:
-        """If the step counts, load the states that have arrived, and warn once if the run's learning rate is unknown."""
-        if not counts:
-            return
-        for newest in self._newest:
-            newest.forget_if_raised()
-            if (loaded := newest.load(self._script.resumed)) is not None:
-                del self._behind[self._numbers.get(loaded, -1)]
-        lacks = max(self._behind.values(), default=0) > 1  # the others may not have taken the newest step yet
-        if lacks and not (self._warned or self._script.resumed or any(x.awaits_answer for x in self._newest)):
-            self._warned = True
-            logs.warn(UNKNOWN)
-
-    def _step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
-        script = self._script
-        if not any(parameters_of(scheduler.optimizer) & parameters_of(optimizer) for optimizer in script.optimizers):
-            return self._own_step(scheduler, *args, **kwargs)
-        if scheduler not in self._numbers:
-            self._numbers[scheduler], self._count = self._count, self._count + 1
-        number, before = self._numbers[scheduler], [float(group["lr"]) for group in scheduler.optimizer.param_groups]
-        if script.replaying:
-            scheduler.last_epoch += 1
-            self._behind[number] += 1
-        else:
-            self._own_step(scheduler, *args, **kwargs)
-        if script.between_passes:  # within an epoch, learners do not take equally many steps
-            if number not in self._behind:
-                reduced = before != [float(group["lr"]) for group in scheduler.optimizer.param_groups]
-                self._check.after_step(number, scheduler.last_epoch, reduced=reduced)
-            self._exchange(scheduler, number)
-        for newest in () if script.replaying or script.between_passes else self._newest:
-            newest.after_step(scheduler, before)
-
-    def _exchange(self, scheduler: Any, number: int) -> None:
-        engine, groups = self._script.engine, scheduler.optimizer.param_groups
-        name = f"plateau {number} {scheduler.last_epoch}"
-        if number not in self._behind:
-            state = (scheduler.best, scheduler.num_bad_epochs, scheduler.cooldown_counter, *(x["lr"] for x in groups))
-            engine.share(name, tuple(map(float, state)))
-        elif (found := engine.ask_part(name, 1)) is not None and found.part is None:
-            scheduler.best, bad, cooldown, *scheduler._last_lr = found.sums
-            scheduler.num_bad_epochs, scheduler.cooldown_counter = int(bad), int(cooldown)
-            for group, rate in zip(groups, scheduler._last_lr, strict=True):
-                group["lr"] = group["lr"].fill_(rate) if hasattr(group["lr"], "fill_") else rate
-            del self._behind[number]
 
 
 class EpochRates:

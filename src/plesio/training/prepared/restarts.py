@@ -7,11 +7,13 @@ import math
 import operator
 import sys
 import time
-from collections import defaultdict, deque
+import weakref
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from functools import partial
+from itertools import chain, repeat
 from numbers import Real
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -23,7 +25,8 @@ from plesio.processes import logs
 from plesio.training.core.evaluations import NEWEST
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
-from plesio.training.prepared.schedules import unwrap
+from plesio.training.prepared.rhythm import set_rate
+from plesio.training.prepared.schedules import is_stepped_by_batch, parameters_of, unwrap
 from plesio.training.protocol import ENDED_IN_REPLAY, OTHER_COPY
 
 NO_STATE = (0.0,)  # for NewestPlateau; sharing an empty tuple would only ask
@@ -63,6 +66,11 @@ DISAGREE = (
     "learner's mean training loss covers only its own batches, so it is noisy, and can lower the rate far too early. "
     "The loss of an EMA differs, too, because each learner has its own EMA. "
     "Give the scheduler a loss that is the same in all learners, such as the result of `run.evaluate_on(...)`"
+)
+UNKNOWN = (
+    "this learner has replayed the finished epochs, but the run no longer knows the state of ReduceLROnPlateau. So the "
+    "scheduler begins anew. The learning rate does, too, unless this learner has said that it continues with the run's. "
+    "To keep both, save and load the optimizer and the scheduler in your own checkpoint"
 )
 WATCHED_STEPS = 3
 
@@ -249,3 +257,96 @@ class NewestPlateau:
                 found._last_lr = self._rates()
                 return found
         return None
+
+
+class RatedScript(Protocol):
+    """What these classes need to know about a script; see PreparedScript."""
+
+    engine: LearnerEngine
+    optimizers: list[Optimizer]
+    replaying: bool
+    equal_parts: bool
+    between_passes: bool
+
+    @property
+    def resumed(self) -> bool: ...
+
+
+class Plateaus:
+    """Replaces `ReduceLROnPlateau.step` in a learner's process, because schedulers have no hooks.
+
+    A late learner's scheduler would take the replay for a plateau. So the other learners tell the coordinator their
+    scheduler's state after each epoch, and the late learner loads this state instead of stepping.
+    """
+
+    def __init__(self, script: RatedScript) -> None:
+        self._script = script
+        self._numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # in the order of first use
+        self._count, self._check = 0, PlateauCheck(script.engine)
+        self._behind: Counter[int] = Counter()  # scheduler -> how many steps of replayed epochs it lacks
+        self._factors: dict[int, list[float]] = {}  # scheduler -> for each group, the product of all reductions so far
+        self._warned = False
+        self._own_step = ReduceLROnPlateau.step
+        self._newest: list[NewestPlateau] = []
+
+    def install(self, run: str) -> None:
+        """`run`: identifies the run."""
+        engine = self._script.engine
+        if not engine.replica.layout.places:  # the ranks of a learner could disagree
+            self._newest = [NewestPlateau(engine, x, index, run) for index, x in enumerate(self._script.optimizers)]
+        for newest in self._newest:
+            newest.ask()
+        ReduceLROnPlateau.step = lambda *args, **kwargs: self._step(*args, **kwargs)  # type: ignore[method-assign]
+
+    def before_step(self, *, counts: bool) -> None:
+        """If the step counts, load the states that have arrived, and warn once if the run's learning rate is unknown."""
+        if not counts:
+            return
+        for newest in self._newest:
+            newest.forget_if_raised()
+            if (loaded := newest.load(self._script.resumed)) is not None:
+                del self._behind[self._numbers.get(loaded, -1)]
+        lacks = max(self._behind.values(), default=0) > 1  # the others may not have taken the newest step yet
+        if lacks and not (self._warned or self._script.resumed or any(x.awaits_answer for x in self._newest)):
+            self._warned = True
+            logs.warn(UNKNOWN)
+
+    def _step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
+        script = self._script
+        if not any(parameters_of(scheduler.optimizer) & parameters_of(optimizer) for optimizer in script.optimizers):
+            return self._own_step(scheduler, *args, **kwargs)
+        if scheduler not in self._numbers:
+            self._numbers[scheduler], self._count = self._count, self._count + 1
+        number, before = self._numbers[scheduler], [float(group["lr"]) for group in scheduler.optimizer.param_groups]
+        if script.replaying:
+            scheduler.last_epoch += 1
+            self._behind[number] += 1
+        else:
+            self._own_step(scheduler, *args, **kwargs)
+        now = (float(group["lr"]) for group in scheduler.optimizer.param_groups)
+        factors = chain(self._factors.get(number, ()), repeat(1.0))
+        self._factors[number] = [f * (x / y if y else 1.0) for f, x, y in zip(factors, now, before, strict=False)]
+        if script.between_passes:  # within an epoch, learners do not take equally many steps
+            if number not in self._behind:
+                reduced = before != [float(group["lr"]) for group in scheduler.optimizer.param_groups]
+                self._check.after_step(number, scheduler.last_epoch, reduced=reduced)
+            self._exchange(scheduler, number)
+        for newest in () if script.replaying or script.between_passes else self._newest:
+            newest.after_step(scheduler, before)
+
+    def _exchange(self, scheduler: Any, number: int) -> None:
+        engine, groups = self._script.engine, scheduler.optimizer.param_groups
+        name = f"plateau {number} {scheduler.last_epoch}"
+        if number not in self._behind:
+            state = scheduler.best, scheduler.num_bad_epochs, scheduler.cooldown_counter
+            by_batch: float = is_stepped_by_batch(scheduler.optimizer)
+            engine.share(name, tuple(map(float, (*state, by_batch, *(x["lr"] for x in groups), *self._factors[number]))))
+        elif (found := engine.ask_part(name, 1)) is not None and found.part is None:
+            scheduler.best, bad, cooldown, by_batch, *both = found.sums
+            rates, factors = both[: len(groups)], both[len(groups) :]
+            scheduler.num_bad_epochs, scheduler.cooldown_counter = int(bad), int(cooldown)
+            # A second schedule that is stepped in each batch is already beyond that epoch. Then apply only the reductions.
+            for group, rate, factor, own in zip(groups, rates, factors, self._factors[number], strict=True):
+                set_rate(group, float(group["lr"]) * factor / own if by_batch and own and not self._script.resumed else rate)
+            scheduler._last_lr, self._factors[number] = [float(group["lr"]) for group in groups], factors
+            del self._behind[number]

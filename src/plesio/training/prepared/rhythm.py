@@ -1,12 +1,15 @@
 """Computes a schedule's position from how often the script calls `scheduler.step()`, and keeps its edits of the rates."""
 
 import copy
+import weakref
 from bisect import bisect_right
+from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
+from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import SequentialLR
+from torch.optim.lr_scheduler import ExponentialLR, SequentialLR
 
 from plesio.processes import logs
 from plesio.training.prepared.checkpoints import Resumption
@@ -29,6 +32,10 @@ STOPPED = (
     "the script has stopped calling `step()` of its {} after {} calls. That schedule follows the run, so it has taken {} "
     "steps, and this learner's learning rate may stay wrong. Make the scheduler after run.prepare(...), and let `run.step` "
     "decide when it ends; or use SequentialLR"
+)
+REACHED_END = (
+    "{} reached its end after {} steps of all learners together, and the training continued with the last learning rate. "
+    "The scheduler was made before run.prepare(...); if your script counts its own steps, make the scheduler afterwards"
 )
 OWN_SCHEDULE = (
     "{} seems to compute its learning rate from its own steps, because it has the setting `{}`. That schedule does not "
@@ -90,9 +97,34 @@ def warn_of_own_schedules(script: RunProgress) -> None:
             logs.warn(OWN_SCHEDULE.format(type(optimizer).__name__, name))
 
 
+def warn_if_anew(script: RunProgress, scheduler: Any) -> None:
+    """Warn if the script has skipped epochs. Call it if a scheduler is still at step 0."""
+    resumption = script.resumption
+    is_timeless = isinstance(scheduler, ExponentialLR) or getattr(scheduler, "step_size", 0) == 1
+    if script.between_passes and resumption.epoch > 0 and resumption.epochs_begun == 1 and not is_timeless:
+        logs.warn(BEGINS_ANEW.format(resumption.epoch, type(scheduler).__name__))
+
+
+def start_again(scheduler: Any, attributes: dict[str, Any], groups: list[dict[str, Any]]) -> bool:
+    """Undo all steps of a late learner's scheduler, by restoring its attributes and its optimizer's parameter groups.
+
+    Returns False, and changes nothing, if a learning rate is not a float, or if the scheduler contains other schedulers.
+    """
+    if hasattr(scheduler, "_schedulers") or not all(isinstance(x["lr"], float) for x in scheduler.optimizer.param_groups):
+        return False
+    vars(scheduler).update(attributes)
+    for group, settings in zip(scheduler.optimizer.param_groups, groups, strict=False):
+        group.update(settings)
+    return True
+
+
 def rates_of(scheduler: Any) -> list[float]:
-    """Return the rates that are numbers. Reading a tensor would wait for the GPU."""
-    return [group["lr"] for group in scheduler.optimizer.param_groups if isinstance(group.get("lr"), int | float)]
+    """Return the optimizer's rates, except those on a GPU. Reading these would wait for the GPU."""
+    return _readable(group.get("lr") for group in scheduler.optimizer.param_groups)
+
+
+def _readable(rates: Iterable[Any]) -> list[float]:
+    return [float(x) for x in rates if isinstance(x, int | float) or (isinstance(x, Tensor) and x.is_cpu)]
 
 
 def _own_rates(scheduler: Any) -> list[float]:
@@ -113,6 +145,15 @@ def _own_rates(scheduler: Any) -> list[float]:
         return []
 
 
+# For each rate of an optimizer: as the script's last call of any scheduler has left it, and after catching up.
+_moves: weakref.WeakKeyDictionary[Any, list[tuple[float, float]]] = weakref.WeakKeyDictionary()
+
+
+def forget_moves(scheduler: Any) -> None:
+    """Take any rate that the next call finds as the script's choice, and not as a restored one."""
+    _moves.pop(scheduler.optimizer, None)
+
+
 class RateEdits:
     """Keeps the effect of a script that changes the optimizer's rates around its calls of a scheduler.
 
@@ -125,25 +166,21 @@ class RateEdits:
         self.has_changed = False
         self._found: list[float] = []  # the optimizer's rates before the steps
         self._overwrites = False  # whether the steps of the last call have undone the script's change
-        self._moved: list[tuple[float, float]] = []  # for each rate: as the last call has left it, and after catching up
 
     def is_edited(self, scheduler: Any) -> bool:
         return rates_of(scheduler) != self.written
 
-    def forget_moves(self) -> None:
-        """Take any rate that the next call finds as the script's choice, and not as a restored one."""
-        self._moved = []
-
     def before_steps(self, scheduler: Any, step: Any, is_call: bool) -> None:
         """`step`: the scheduler's own method. A script may have restored the rates of its last call; move these forward."""
         if not self.written and step.__module__ == SequentialLR.__module__:  # another `step` may write other rates
-            self.written = [x for x in getattr(scheduler, "_last_lr", ()) if isinstance(x, int | float)]
-        if len(self._moved) == len(rates_of(scheduler)) == len(groups := scheduler.optimizer.param_groups):
-            for index, (left, moved) in enumerate(self._moved):
-                if groups[index]["lr"] == left and is_call:
-                    groups[index]["lr"] = moved
-                elif groups[index]["lr"] == left:  # the script has assigned this rate for the optimizer's step
-                    self._moved[index] = left, left
+            self.written = _readable(getattr(scheduler, "_last_lr", ()))
+        moves, rates = _moves.get(scheduler.optimizer, []), rates_of(scheduler)
+        if len(moves) == len(rates) == len(groups := scheduler.optimizer.param_groups):
+            for index, (left, moved) in enumerate(moves):
+                if rates[index] == left and is_call:
+                    set_rate(groups[index], moved)
+                elif rates[index] == left:  # the script has assigned this rate for the optimizer's step
+                    moves[index] = left, left
         self._found = rates_of(scheduler)
 
     def after_steps(self, scheduler: Any, has_stepped: bool, is_call: bool, is_alone: bool) -> None:
@@ -151,22 +188,23 @@ class RateEdits:
         groups, old, found, now = scheduler.optimizer.param_groups, self.written, self._found, rates_of(scheduler)
         if has_stepped:
             self.written, self.has_changed = now, now != old
+        moves = _moves.setdefault(scheduler.optimizer, [])
         if not len(found) == len(old) == len(now) == len(groups):
-            self._moved = []
+            moves.clear()
         elif is_call:
             if has_stepped:
                 undone = [4 * abs(x - y) < abs(own - y) for own, x, y in zip(found, now, old, strict=True) if own != y]
                 self._overwrites = is_alone and bool(undone) and all(undone)
             elif found != old and self._ignores_edits(scheduler):
                 _write(groups, old)
-            self._moved = [(x, x) for x in rates_of(scheduler)] if is_alone else []
-        elif has_stepped and is_alone:
+            moves[:] = [(x, x) for x in rates_of(scheduler)]
+        elif has_stepped:
             ignores = found != old and self._ignores_edits(scheduler)
-            self._moved = [
+            moves[:] = [
                 (left, x if ignores or own == moved or not own else moved * x / own)
-                for (left, moved), own, x in zip(self._moved, found, now, strict=False)
+                for (left, moved), own, x in zip(moves, found, now, strict=False)
             ]
-            if ignores:  # If the script has assigned its rate, `own / y` is no real factor, and can be huge. So limit it.
+            if ignores and is_alone:  # If the script has assigned its rate, `own / y` can be huge. So limit it.
                 rates = zip(found, now, old, strict=True)
                 _write(groups, [min(x * own / y, max(x, own)) if y else x for own, x, y in rates])
 
@@ -177,7 +215,12 @@ class RateEdits:
 
 def _write(groups: list[dict[str, Any]], rates: list[float]) -> None:
     for group, rate in zip(groups, rates, strict=True):
-        group["lr"] = rate
+        set_rate(group, rate)
+
+
+def set_rate(group: dict[str, Any], rate: float) -> None:
+    """Set a parameter group's rate. A tensor stays the same object, because compiled code may read it."""
+    group["lr"] = group["lr"].fill_(rate) if isinstance(group["lr"], Tensor) else rate
 
 
 class LastCall:

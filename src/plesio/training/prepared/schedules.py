@@ -10,19 +10,22 @@ from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, LRScheduler, ReduceLROnPlateau, SequentialLR
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from plesio.processes import logs
-from plesio.training.learner.last_rate import LastRate
+from plesio.training.learner.last_rate import LastRate, last_step
 from plesio.training.prepared.rhythm import (
-    BEGINS_ANEW,
     ESTIMATED,
     JUMPS,
+    REACHED_END,
     SLACK,
     LastCall,
     Rhythm,
     RunProgress,
+    forget_moves,
     position,
+    start_again,
+    warn_if_anew,
     warn_of_own_schedules,
 )
 from plesio.training.prepared.rhythm import Moment as Moment
@@ -53,6 +56,7 @@ class Following:
         self._epoch: object = None  # of the last call
         self._by_run_step = False  # whether `run.step` seems to have decided the last call
         self.last_call = LastCall()
+        self.arguments: tuple[tuple[None, ...], dict[str, None]] = (), {}  # of the last call, such as `epoch=None`
 
     def settle(self, scheduler: Any) -> None:
         """Before the scheduler's next step: find out how many of its steps so far were steps of this run."""
@@ -61,7 +65,7 @@ class Following:
         if settled:
             return
         if (taken := getattr(counting, "last_epoch", 0)) <= 0:
-            return self._warn_if_anew(scheduler)
+            return warn_if_anew(self.script, scheduler)
         resumption, (run, before) = self.script.resumption, getattr(scheduler, START, ("", 0))
         resumed = resumption.resumed or resumption.resumed_without_bookmark
         if run == resumption.run:
@@ -71,13 +75,6 @@ class Following:
         else:
             setattr(scheduler, START, (resumption.run, taken))
             self.done, self.start = 0, None if self.loaded or self.forwards else self.start
-
-    def _warn_if_anew(self, scheduler: Any) -> None:
-        """Warn if the script has skipped epochs, but its scheduler of epochs is still at step 0."""
-        resumption = self.script.resumption
-        is_timeless = isinstance(scheduler, ExponentialLR) or getattr(scheduler, "step_size", 0) == 1
-        if self.script.between_passes and resumption.epoch > 0 and resumption.epochs_begun == 1 and not is_timeless:
-            logs.warn(BEGINS_ANEW.format(resumption.epoch, type(scheduler).__name__))
 
     def is_forwarded(self) -> bool:
         """Return whether this call moves the scheduler to a checkpoint's place, as `for _ in range(start)` does."""
@@ -128,7 +125,7 @@ class Following:
 
     def is_too_early(self, scheduler: Any, epoch: Any = None, *_: Any) -> bool:
         """Return whether `step(epoch + i / len(loader))` names the next epoch only because this learner is fast."""
-        return isinstance(epoch, float) and self.script.is_ahead() and int(epoch) > int(scheduler.last_epoch)
+        return isinstance(epoch, float) and self.script.is_ahead() and int(epoch) > getattr(scheduler, "last_epoch", epoch)
 
     def early_end(self, scheduler: Any) -> int | None:
         """Return the schedule's last step if it has ended although it was made for one learner's steps. Warn once.
@@ -137,18 +134,13 @@ class Following:
         """
         if self.scale >= self.script.learners or not self.calls:
             return None
-        since = self.last_rate.since(scheduler.optimizer, self.done, self.calls, self.script.follows_steps)
-        end = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None) or since
+        end = self.last_rate.end(scheduler, self.done, self.calls, self.script.follows_steps)
         if not end or self.calls >= end:
             return None
         if self.used and not self.warned and end < 0.95 * self.done - SLACK:
             self.warned = True
-            logs.warn(
-                f"{type(scheduler).__name__} reached its end after {end} steps of all learners together, and the training "
-                "continued with the last learning rate. The scheduler was made before run.prepare(...); if your script "
-                "counts its own steps, make the scheduler afterwards"
-            )
-        return int(end)
+            logs.warn(REACHED_END.format(type(scheduler).__name__, end))
+        return end
 
     def due_without_call(self, scheduler: Any, ends_epoch: bool) -> int:
         """Like `due`, but the script may have stopped calling the scheduler, as it does after a warm-up."""
@@ -213,6 +205,7 @@ class Following:
 _following: weakref.WeakKeyDictionary[LRScheduler, Following] = weakref.WeakKeyDictionary()
 _following_classes: dict[Any, type] = {}  # class of a scheduler -> its subclass that follows the run
 _classes: dict[type, Any] = {}  # the reverse of `_following_classes`
+_unseen: list[tuple[weakref.ref[LRScheduler], RunProgress]] = []  # new schedulers whose `__init__` plesio has not seen
 _stepping: list[LRScheduler] = []  # the scheduler whose `step` runs now; it may step further schedulers
 
 
@@ -227,6 +220,12 @@ def follow(script: RunProgress, scale: int) -> None:
             _follow(found, script, scale, is_older=True)
     for kind in (LRScheduler, SequentialLR, ChainedScheduler):  # the last two do not call `__init__` of the first
         call_for_new(kind, lambda made: _follow(made, script, script.learners))
+
+    def new(kind: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:  # some subclasses skip `super().__init__`
+        _unseen.append((weakref.ref(made := super(LRScheduler, kind).__new__(kind)), script))
+        return made
+
+    LRScheduler.__new__ = staticmethod(new)  # type: ignore[method-assign, assignment]
 
 
 def call_for_new(kind: Any, notice: Callable[[Any], None]) -> None:
@@ -280,18 +279,19 @@ def parameters_of(optimizer: Any) -> set[int]:
 
 
 def _follow(scheduler: LRScheduler, script: RunProgress, scale: int, is_older: bool = False) -> None:
+    _unseen[:] = [x for x in _unseen if x[0]() is not scheduler]
     own = parameters_of(getattr(scheduler, "optimizer", None))
     if (
         any(own & parameters_of(optimizer) for optimizer in script.optimizers)
-        and scheduler not in _following
+        and type(scheduler) not in _classes
         and not isinstance(scheduler, ReduceLROnPlateau)
     ):
+        scheduler.__class__ = _class_of(type(scheduler))
         _following[scheduler] = Following(script, scale, is_older)
         _following[scheduler].for_share = scale > 1
         if script.replaying:
             groups = [{key: x for key, x in group.items() if key != "params"} for group in scheduler.optimizer.param_groups]
             _following[scheduler].start = dict(vars(scheduler)), groups
-        scheduler.__class__ = _class_of(type(scheduler))
     for outer in list(_following):
         for inner in getattr(outer, "_schedulers", ()):
             _following.pop(inner, None)  # `outer` steps `inner`, so only `outer` follows the run
@@ -309,30 +309,37 @@ def catch_up(*, ends_epoch: bool = False) -> None:
 
     Call this before each step, and at the end of an epoch, before the script lets another scheduler change the rates.
     """
+    while _unseen:
+        made, script = _unseen.pop()
+        if (scheduler := made()) is not None:
+            _follow(scheduler, script, script.learners)
     for scheduler, following in [x for x in _following.items() if x[1].epoch_now is None]:
         if not ends_epoch:
             following.check_rhythm(scheduler)
         if following.calls:
             following.settle(scheduler)
             _step(scheduler, following.due_without_call(scheduler, ends_epoch), is_call=False)
-            if ends_epoch and following.early:  # no step lies between the script's next assignment and its next call
-                following.last_call.edits.forget_moves()
+            # If the script calls before its optimizer's step, no step lies between its next assignment and its next call.
+            if ends_epoch and following.early and following.script.own_steps > following.anchor[0]:
+                forget_moves(scheduler)
 
 
 def _step(scheduler: Any, times: int, is_call: bool = True) -> None:
-    """Step a scheduler `times` times. OneCycleLR would refuse steps after its end, and a cosine would rise again."""
-    step, following = _classes[type(scheduler)].step, _following[scheduler]
-    following.last_call.edits.before_steps(scheduler, step, is_call)
-    times = times if times >= 0 else following.done if _start_again(scheduler) else 0
-    last, end = getattr(scheduler, "total_steps", None), following.early_end(scheduler)
-    if last is None and end is not None and hasattr(scheduler, "T_max"):
-        last = end + 1
+    """Step a scheduler `times` times, but not beyond its end."""
+    own_step, following = _classes[type(scheduler)].step, _following[scheduler]
+    following.last_call.edits.before_steps(scheduler, own_step, is_call)
+    if times < 0:
+        is_only = sum(x.optimizer is scheduler.optimizer for x in _following) == 1
+        times = following.done if is_only and start_again(scheduler, *following.start) else 0
+    ends_early = following.early_end(scheduler) is not None
+    last, (args, kwargs) = last_step(scheduler, ends_early), following.arguments
+    step: Callable[[Any], None] = lambda x: own_step(x, *args, **kwargs)  # noqa: E731  it may be wrapped below
     if following.calls and following.epoch_now is None:  # otherwise it counts epochs, whose number is exact
-        step = functools.partial(following.last_rate.advance, step=step)
+        step = functools.partial(following.last_rate.advance, step=step, ends_early=ends_early)
     _stepping.append(scheduler)
     try:
         for _ in range(times):
-            if last is None or scheduler.last_epoch + 1 < last:
+            if last is None or scheduler.last_epoch < last:
                 step(scheduler)
     finally:
         _stepping.pop()
@@ -340,23 +347,16 @@ def _step(scheduler: Any, times: int, is_call: bool = True) -> None:
 
 
 def _is_alone(scheduler: Any) -> bool:
-    return sum(x.optimizer is scheduler.optimizer for x in _following) == 1
+    """Return whether the optimizer has no other scheduler. One that only this scheduler calls does not count."""
+    inner = set(map(id, vars(scheduler).values()))
+    others = (x for x, following in _following.items() if x is not scheduler and (following.calls or id(x) not in inner))
+    return all(x.optimizer is not scheduler.optimizer for x in others)
 
 
-def _start_again(scheduler: Any) -> bool:
-    """Undo all steps of a late learner's scheduler. Return whether that was possible.
-
-    It fails if a learning rate is not a float, or if the scheduler contains other schedulers or shares its optimizer.
-    """
-    if not all(isinstance(group["lr"], float) for group in scheduler.optimizer.param_groups):
-        return False
-    if hasattr(scheduler, "_schedulers") or not _is_alone(scheduler):
-        return False
-    attributes, groups = _following[scheduler].start
-    vars(scheduler).update(attributes)
-    for group, settings in zip(scheduler.optimizer.param_groups, groups, strict=False):
-        group.update(settings)
-    return True
+def is_stepped_by_batch(optimizer: Optimizer) -> bool:
+    """Return whether the script has called a scheduler of this optimizer in its newest step."""
+    found = (following for scheduler, following in _following.items() if unwrap(scheduler.optimizer) is unwrap(optimizer))
+    return any(x.calls and x.script.own_steps - x.anchor[0] <= 1 for x in found)
 
 
 def _class_of(kind: type) -> type:
@@ -365,16 +365,18 @@ def _class_of(kind: type) -> type:
     def step(self: Any, *args: Any, **kwargs: Any) -> None:
         inner = _stepping or self not in _following  # another scheduler steps this one
         script = None if inner else _following[self].script
+        names_position = any(x is not None for x in (*args, *kwargs.values()))  # as the argument `epoch` does
         if script is not None and not (script.between_passes or script.resumption.is_after_epoch):
             following = _following[self]
-            learners = following.scale if following.for_share and not (args or kwargs) else 1
+            learners = following.scale if following.for_share and not names_position else 1
             key = kind, *map(id, self.optimizer.param_groups[0]["params"][:1])
             script.stepped_schedules[key] = vars(self), learners  # the script may drop the scheduler
         if not inner and _following[self].is_too_early(self, *args, *kwargs.values()):
             return
-        if inner or args or kwargs:  # with an argument, such as `epoch`, the script sets the schedule's position
+        if inner or names_position:
             kind.step(self, *args, **kwargs)  # type: ignore[attr-defined]
             return
+        _following[self].arguments = args, kwargs
         if _following[self].is_forwarded():
             _step(self, 1)
             return
@@ -390,10 +392,7 @@ def _class_of(kind: type) -> type:
         return object.__new__, (kind,), self.__dict__
 
     if kind not in _following_classes:
-        made = type(
-            kind.__name__,
-            (kind,),
-            {"step": step, "load_state_dict": load_state_dict, "__module__": kind.__module__, "__reduce_ex__": reduce},
-        )
+        own = {"step": step, "load_state_dict": load_state_dict, "__module__": kind.__module__, "__reduce_ex__": reduce}
+        made = type(kind.__name__, (kind,), own | {"__hash__": object.__hash__, "__eq__": object.__eq__})  # for dataclasses
         _following_classes[kind], _classes[made] = made, kind
     return _following_classes[kind]

@@ -25,8 +25,8 @@ from plesio.training.prepared.checkpoints import LoadedWeights, Resumption
 from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits, ReplayedEdits
 from plesio.training.prepared.kept import KeptState
 from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
-from plesio.training.prepared.rates import EpochRates, Plateaus, RateChecks
-from plesio.training.prepared.restarts import StaleCopies
+from plesio.training.prepared.rates import EpochRates, RateChecks
+from plesio.training.prepared.restarts import Plateaus, StaleCopies
 from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow
 from plesio.training.prepared.step_numbers import Iterations, LateOptimizers, NewOptimizers, StepReads
 

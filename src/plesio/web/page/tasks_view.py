@@ -47,7 +47,7 @@ def task_view(name: str, pool: WatchedPool, id: str) -> Html:
     try:
         task = pool.ask("task", id)
     except UserError as error:  # the author of a link must not choose words on the page, such as a phone number
-        raise UserError(re.sub(r"task \d+-\d+", "task of this name", str(error))) from None
+        raise UserError(re.sub(r"task \d+-\d+", "task of this name", str(error)).replace(repr(id), "this")) from None
     facts = {
         "Function": task["fn"], "Queue": task["queue"], "Priority": task["priority"], "Worker": task["worker"] or "–",
         "Failed attempts": task["attempts"], "Needs": ", ".join(task["needs"][:PAGE_ROWS]) or "–",
