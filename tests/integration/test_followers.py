@@ -235,7 +235,7 @@ def test_the_last_update_brings_the_runs_result_even_if_it_is_an_earlier_version
     assert not weights.update(committed=True)
 
 
-def test_a_follower_of_a_finished_run_says_so_if_another_run_has_its_folder(start: Start, tmp_path: Path) -> None:
+def test_a_follower_says_so_if_another_run_has_the_finished_runs_folder(start: Start, tmp_path: Path, capsys: Any) -> None:
     run = start(zeros())
     (tmp_path / "run.json").write_bytes(msgspec.json.encode(run.spec))
     announce(tmp_path, "127.0.0.1", int(run.address.rpartition(":")[2]), TOKEN, "")
@@ -245,6 +245,7 @@ def test_a_follower_of_a_finished_run_says_so_if_another_run_has_its_folder(star
         assert list(weights) and weights.finished and not weights.trouble
         (tmp_path / "run.json").write_bytes(msgspec.json.encode(msgspec.structs.replace(run.spec, started_unix_s=1.0)))
         assert "now contains another run" in weights.trouble
+        wait_for(lambda: weights.update() or "now contains another run" in capsys.readouterr().err, "the warning")
 
 
 def test_a_follower_says_so_if_the_result_did_not_arrive(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:

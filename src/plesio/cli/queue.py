@@ -205,6 +205,8 @@ def peek(
     from plesio.cli.submit import plain
 
     values = [plain(value) for value in client.queue(name).peek(count)]
+    if not values:
+        _row(client, name)  # refuses an unknown name
     if as_json:
         print_json({"messages": values})
     else:

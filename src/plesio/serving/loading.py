@@ -90,7 +90,8 @@ def _load_code(settings: ReplicaSettings) -> LoadedModel:
         model = work.instantiate(settings.model)
     except NotImportable as error:  # its own advice is for a pool's workers
         cause = error.__cause__
-        raise UserError(f"its import failed: {work.describe(cause)}" if cause else str(error)) from error
+        hint = "; name a file of a package as PACKAGE.MODULE:NAME" * ("no known parent package" in str(cause))
+        raise UserError(f"its import failed: {work.describe(cause)}{hint}" if cause else str(error)) from error
     methods = [getattr(model, name) for name in ("batch", "stream") if hasattr(model, name)]
     methods += [model if inspect.isroutine(model) else model.__call__] if callable(model) else []
     if not methods:

@@ -238,4 +238,6 @@ def _refusal(value: Any) -> str:
         return f"a {name} cannot be sent here; send its result()"
     if type(value).__module__.startswith("plesio.") and name.endswith(("Queue", "Topic", "Lock", "Event", "Counter")):
         return f"plesio's {name} cannot be sent; send its name, and let the task open it by that name"
+    if name == "ReceivedMessage":
+        return "a received message cannot be sent; send message.value"
     return f"a {name} cannot be sent; send plain values, arrays and tensors, such as its fields in a dict"

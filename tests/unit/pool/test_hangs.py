@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import select
 import signal
 import subprocess
 from pathlib import Path
@@ -15,7 +16,7 @@ from chaos.waiting import wait_for
 from plesio.pool.core import coordinator as core
 from plesio.pool.core import effects as e
 from plesio.pool.core import facts as f
-from plesio.pool.core import failures
+from plesio.pool.core import failures, hangs
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_messages import ClientMessages
 from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, task_id
@@ -23,6 +24,7 @@ from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
 from plesio.pool.worker.culprits import StackFile
 from plesio.pool.worker.slot_process import SlotProcess
+from plesio.pool.worker.writing import WriteWatch
 from plesio.values.shared_memory import memory_file
 from tests.pool_by_hand import ANN, Bench, results, runs
 
@@ -60,6 +62,32 @@ def test_a_hung_task_gets_a_copy_whose_result_counts(longest_s: float, deadline_
     assert runs(live(bench, 2)) == {"b": [9]}
     effects = bench.finish("b", 9)
     assert results(effects) == [9] and stopped(effects) == ["a"]
+
+
+def test_a_slow_task_gets_no_copy_until_it_stops_writing_and_the_user_hears_of_the_copy() -> None:
+    bench, effects = hung_task(), []
+    for _ in range(100):
+        writes = s.NodeUp("node of a", (("a", "1"),), (task_id(1, 9),), writing=("a",))
+        effects += bench.handle(writes, s.NodeUp("node of b", (("b", "1"),))) + bench.wait(0.5)
+    assert runs(effects) == {}
+    assert ["second time" in text for _, text in hangs.explain_hung_tasks(bench.state)] == [False]
+    assert runs(bench.handle(s.NodeUp("node of a", (("a", "1"),), (task_id(1, 9),))) + live(bench, 1)) == {"b": [9]}
+    assert ["second time" in text for _, text in hangs.explain_hung_tasks(bench.state)] == [True]
+
+
+@pytest.mark.parametrize(("step", "writes"), [("echo x >&5", True), ("echo x >&2", False), ("read x <&6", False)])
+def test_a_node_sees_that_a_child_of_a_task_writes_a_file(step: str, writes: bool, tmp_path: Path) -> None:
+    (tmp_path / "in").write_text("x\n" * 9)
+    script = f"(exec 2>log 5>out 6<in; while read _; do {step}; echo; done); exit"
+    with subprocess.Popen(["sh", "-c", script], cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as task:
+        assert task.stdin is not None and task.stdout is not None
+        watch, found = WriteWatch(), []
+        for now_s in (0.0, 10.0, 20.0):
+            task.stdin.write(b"\n"), task.stdin.flush()
+            assert select.select([task.stdout], [], [], 60)[0] and task.stdout.readline()
+            found.append(watch.has_written(task.pid, 9, now_s))
+        assert found == [False, False, writes]
+        assert not watch.has_written(task.pid, 9, 60.0)
 
 
 def test_an_outage_of_the_coordinator_does_not_count_as_a_hang() -> None:

@@ -69,6 +69,8 @@ def explain_hung_tasks(state: PoolState) -> Iterator[tuple[TaskRecord, str]]:
     for slot, task in _overdue(state):
         name = name_of(task.id)
         text = f"task {name} on {slot.name} takes far longer than all earlier calls of {task.recipe.fn}"
+        if task.id in state.volatile.copies or slot.copied_in_vain == task.id:
+            text += ", so the pool has started it a second time; if it is only slow, check its output, and set `timeout_s`"
         yield task, f"{text}; if it hangs, end it with `plesio tasks cancel {name}`"
 
 

@@ -313,6 +313,8 @@ def may_copy(tx: PoolTransaction, slot: SlotSchedule, task: TaskRecord) -> bool:
     """May another slot run a second copy of the task that this slot runs?"""
     if task.state is not TaskState.LEASED or task.owner != slot.name or task.id in tx.volatile.copies:
         return False
+    if slot.writing:  # a copy could empty the file that the task is writing
+        return False
     # A copy must not be one more learner or party, submit the same children again, or use resources without a lease.
     harmful = task.recipe.yields_s > 0 or slot.name in tx.volatile.waiting or resources.counted(task.recipe)
     return not harmful and task.recipe.fn not in tx.volatile.use_barriers and slot.copied_in_vain != task.id

@@ -115,6 +115,7 @@ class NodeUp(Stimulus, frozen=True):
     `slow`: for each slot, a task that takes so long that the slot will ask the pool before it starts another one; 0: none.
     `blocked`: names of the slots in which a concurrent task blocks the event loop.
     `incarnation`: the id of the node's process.
+    `writing`: names of the slots whose long task has recently written to a file.
     """
 
     node: str
@@ -124,6 +125,7 @@ class NodeUp(Stimulus, frozen=True):
     slow: tuple[int, ...] = ()
     blocked: tuple[str, ...] = ()
     incarnation: str = ""
+    writing: tuple[str, ...] = ()
 
 
 class NodeLost(Stimulus, frozen=True):

@@ -43,7 +43,7 @@ class SlotSchedule:
 
     __slots__ = (
         "asked", "backlog_s", "blocked", "copied_in_vain", "exit_message", "exited", "failed", "leaving", "name", "node",
-        "progress_s", "reports", "reserved", "slow", "spare", "speed", "tags", "tasks",
+        "progress_s", "reports", "reserved", "slow", "spare", "speed", "tags", "tasks", "writing",
     )  # fmt: skip
 
     def __init__(self, name: str, node: str, tags: tuple[tuple[str, float], ...], now_s: float) -> None:
@@ -58,7 +58,7 @@ class SlotSchedule:
         self.copied_in_vain = 0  # id of this slot's task whose second copy hung, too
         self.asked: set[str] = set()  # the functions about which the pool has asked this slot; see hangs.py
         self.slow = 0  # the task that occupies the slot, as its node has reported; see NodeUp
-        self.blocked = False  # see NodeUp
+        self.blocked = self.writing = False  # see NodeUp
         self.failed: deque[int] = deque(maxlen=256)  # the newest tasks with `retries` that have raised here
         self.speed = 1.0  # 1.0: as fast as an average slot
         self.leaving = False  # whether the slot is about to end and accepts no more tasks

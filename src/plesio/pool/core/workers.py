@@ -46,6 +46,8 @@ def node_up(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
         if _find_slot(tx, name, incarnation) is not None:
             spares.set_waiting(tx, name, id if name in stimulus.waiting else None)
             _note_absent(tx, tx.durable.slots[name], id)
+            if slot := tx.volatile.slots.get(name) or tx.volatile.absent.get(name):
+                slot.writing = name in stimulus.writing
         task = tx.tasks.records.get(id)
         if id and (task is None or task.ended):  # the slot still runs an ended task: repeat the order to stop it
             tx.order(e.StopTask(stimulus.node, name, incarnation, id))

@@ -233,7 +233,8 @@ class WorkerNode:
         waiting = tuple(slot.name for slot in alive if slot.waiting)
         self._slow = tuple(slot.status.slow_task() for slot in alive)
         running, blocked = tuple(slot.running for slot in alive), tuple(x.name for x in alive if x.blocked_s() > BLOCKED_S)
-        self._send(s.NodeUp(self.settings.name, slots, running, waiting, self._slow, blocked, self._incarnation))
+        writing = tuple(slot.name for slot in alive if slot.is_writing())
+        self._send(s.NodeUp(self.settings.name, slots, running, waiting, self._slow, blocked, self._incarnation, writing))
         told, self._blocked = self._blocked, {slot.name for slot in alive if slot.blocked_s() > SAY_BLOCKED_S}
         for name in self._blocked - told:
             self.say(f"a task has blocked all async and thread tasks of {name} for {SAY_BLOCKED_S:g} s; {UNBLOCK}")

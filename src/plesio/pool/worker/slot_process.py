@@ -14,6 +14,7 @@ from pathlib import Path
 from plesio.pool.core import failures
 from plesio.pool.worker import culprits, open_files
 from plesio.pool.worker.status import SlotStatus
+from plesio.pool.worker.writing import WriteWatch
 from plesio.processes.forked import ForkedProcess, resident_bytes
 from plesio.processes.frozen import STOPPED, FreezeWatch
 from plesio.processes.launcher import UNKILLABLE_S
@@ -54,6 +55,7 @@ class SlotProcess:
         self._unanswered = 0  # how many probes in a row, one a second, have got no stack
         self._probed = False  # whether the last check has asked for a stack
         self._freeze, self._freeze_checked_s = FreezeWatch(), 0.0
+        self._writes = WriteWatch()
 
     @property
     def alive(self) -> bool:
@@ -69,6 +71,10 @@ class SlotProcess:
     def waiting(self) -> bool:
         """Whether a running task of this slot waits for the pool, for example for another task's result."""
         return self.alive and self.status.is_waiting()
+
+    def is_writing(self) -> bool:
+        """Return whether the running plain task has recently written to a file that it keeps open. Call it regularly."""
+        return self._writes.has_written(self.process.pid, self.status.running()[0], time.monotonic())
 
     def blocked_s(self) -> float:
         """Return for how long the event loop of the slot's concurrent tasks has not run; 0.0 if it has no such tasks."""

@@ -106,7 +106,7 @@ class TensorLearner(SimLearner):
 
     def _advance_to(self, made: m.VersionMade, payload: Any, order: Advance) -> None:
         value = Update.from_bytes(payload.data).decode(self.replica.layout)
-        self.replica.advance(made.kind, value, made.buffers, made.step, self._in_flight())
+        self.replica.advance(made.kind, value, made.buffers, made.step, self._in_flight(), len(self.push_log.in_flight))
         if made.evaluator == self.name:
             self._evaluate(made.version)
         if not order.rejoin:

@@ -38,6 +38,7 @@ from plesio.wire import blocking
 from plesio.wire import token_file as tokens
 
 SAY_S = 5.0  # after waiting this long, a follower prints the reason
+LOOK_S = 1.0  # the least time between two looks at the folder of a finished run
 RECEIPT_S = 5.0
 FORKED = (
     "this follower belongs to the parent process, and gets no new versions after a fork; call plesio.follow in each "
@@ -69,6 +70,7 @@ class Follower:
         self._stamps: set[tuple[int, int]] = set()  # of the models' tensors after the last update; see `loading.stamp`
         self._gate, self._updating = loading.StepGate(), threading.Lock()
         self._pid = os.getpid()
+        self._look_s = 0.0  # when `_warn_if_replaced` reads the folder next
         self._close = weakref.finalize(self, _stop, downloader, self._pid)
         logs.hide_closed_at_exit()
 
@@ -117,6 +119,7 @@ class Follower:
         If no version of that kind has arrived yet, the call waits for one. After ModelMismatch, the models are unchanged.
         """
         stream = self._stream(committed)
+        self._warn_if_replaced()
         with self._gate.holding(self._updating):
             before = self._label
             while self._label != self._arrived(stream):
@@ -214,6 +217,15 @@ class Follower:
             raise UserError("this follower is closed; call plesio.follow again")
         if self._downloader.error is not None and not self._label.final:
             raise self._downloader.error
+
+    def _warn_if_replaced(self) -> None:
+        """Warn once if the run is finished, and another run has its folder now."""
+        if self._label.final and time.monotonic() >= self._look_s:
+            self._look_s = time.monotonic() + LOOK_S
+            with contextlib.suppress(OSError, UserError):  # a finished follower needs no readable folder
+                if self.replaced:
+                    self._look_s = math.inf
+                    _say(f"warning: the models keep the weights of the finished run, but {self.trouble}")
 
     def _has_news(self, stream: m.Stream) -> bool:
         self._check()

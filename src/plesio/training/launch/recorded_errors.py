@@ -81,6 +81,8 @@ def recorded_error(name: str, is_learner: bool, log: Path) -> PlesioError:
         return PlesioError(f"{name}: {raw['message']} (see {log})")
     where = f"{Path(raw['file']).name}, line {raw['line']}"
     hint = f". {raw['hint']}" if "hint" in raw else ""
+    if "no known parent package" in raw["message"]:
+        hint = ". If the script is part of a package, start a new run with `plesio run -m PACKAGE.MODULE`"
     return UserError(f"{name}: the script raised {raw['type']}: {raw['message']} ({where}){hint}; see {log}")
 
 

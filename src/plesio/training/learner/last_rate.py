@@ -35,7 +35,7 @@ def last_step(scheduler: Any, ends_early: bool) -> int | None:
 def _named_length(scheduler: Any) -> int:
     """Return the length that a scheduler's attributes suggest, or 0. In a script's own class, it may omit the warm-up."""
     length = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None)
-    return int(length) if isinstance(length, Real) and length < math.inf else 0
+    return int(float(length)) if isinstance(length, Real) and length < math.inf else 0
 
 
 class LastRate:

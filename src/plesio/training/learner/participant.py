@@ -291,8 +291,8 @@ class Participant:
         self._drop_pushes(action.acked)
         self.replica.add_residuals(self.codec_thread.take_residuals())
         self.edits.before_version()
-        self.replica.advance(made.kind, value, made.buffers, made.step, self.packets_in_flight())
-        goes_on = made.final or self.arrivals.strategy().kind == "replicated"
+        packets, goes_on = self.packets_in_flight(), made.final or self.arrivals.strategy().kind == "replicated"
+        self.replica.advance(made.kind, value, made.buffers, made.step, packets, len(self.push_log.in_flight))
         lacks = made.kind == "gradient" and self.edits.applied(made, goes_on, self.leaving)
         if made.evaluator == self.settings.name and not lacks:
             self.edits.after_script(lambda: held_out.measure(self, made.version))

@@ -23,6 +23,7 @@ from plesio.training.tensors.configs import UploadedConfigs
 from plesio.training.tensors.flat import Copy, Layout, Range, state_parts
 from plesio.training.tensors.frozen import FrozenParameters
 from plesio.training.tensors.models import in_eval_mode, tensors_of
+from plesio.training.tensors.unmerged_buffers import UnmergedBuffers
 from plesio.training.tensors.updates import NO_UPDATE, Update, Values, write_rows
 
 WHOLE_CHECK = 100  # see `_check_unchanged`: whole tables are compared once in this many steps
@@ -49,7 +50,7 @@ class Replica:
         self.evaluate, self._has_checkpoint = evaluate, any(map(has_stepped, optimizers))
         tensors = tensors_of(models, (p for o in optimizers for group in o.param_groups for p in group["params"]))
         self.buffers = {name: shards.local(tensor) for name, tensor in tensors.kept.items()}
-        self.base_buffers = buffers.copy(self.buffers)
+        self.base_buffers, self._unmerged = buffers.copy(self.buffers), UnmergedBuffers()
         self.frozen = FrozenParameters(models, self.buffers, fragment)
         described = buffers.describe(self.buffers)
         places = {name: shards.place_of(x) for name, x in (tensors.trained | tensors.kept).items() if fragment}
@@ -168,8 +169,11 @@ class Replica:
             self._count_as_unsent(Update.from_bytes(data).decode(self.layout))
 
     def changed_buffers(self) -> bytes:
-        """Return the model's buffers that differ from those of the base; b'' if all are equal."""
-        return buffers.pack(buffers.changed(self.buffers, self.base_buffers))
+        """Return the model's buffers that differ from those of the base; b'' if all are equal. Call it once for a push."""
+        changed = buffers.changed(self.buffers, self.base_buffers)
+        if self.kind != "replicated":
+            self._unmerged.on_push(changed)
+        return buffers.pack(changed)
 
     def _check_shapes(self) -> None:
         """Raise UserError if the script has resized a buffer, as the observers of quantization-aware training do."""
@@ -229,11 +233,11 @@ class Replica:
         self.anchor.copy_(self.base)
 
     def _remember_buffers(self, frozen_edited: bool = False) -> None:
-        self.base_buffers = buffers.copy(self.buffers)
+        self.base_buffers, self._unmerged = buffers.copy(self.buffers), UnmergedBuffers()
         self.frozen.remember(frozen_edited)
 
     def advance(
-        self, kind: str, value: Values, new_buffers: bytes, step: bytes, in_flight: Iterable[bytes] = ()
+        self, kind: str, value: Values, new_buffers: bytes, step: bytes, in_flight: Iterable[bytes] = (), lacks: int = 0
     ) -> None:
         """Apply the next version to the base and the model.
 
@@ -241,12 +245,16 @@ class Replica:
         kind 'delta': `value` is added to the base. Other kinds: it replaces these parts of the base.
         `new_buffers`: the buffers that have changed, as `buffers.pack` returns them.
         `in_flight`: packets of this learner's deltas that the version does not contain yet; the model keeps their changes.
+        `lacks`: how many pushes of this learner the version does not contain yet, also if they are gradients.
         """
         if new_buffers:
             self._check_shapes()
-            values = buffers.unpack(new_buffers, self.buffers)
+        values = buffers.unpack(new_buffers, self.buffers)
+        if self.kind in ("local", "served"):
+            self._unmerged.apply(values, self.buffers, self.base_buffers, lacks)
+        else:
             buffers.write(values, self.buffers)
-            buffers.write(values, self.base_buffers)
+        buffers.write(values, self.base_buffers)
         if kind == "gradient":
             self.optimizers.apply(value.gradients(self.layout), step)
             self.written()
@@ -282,6 +290,7 @@ class Replica:
 
     def show_base(self) -> None:
         """Set the model to the base, so that all learners have equal models. Keep the unsent changes for `hide_base`."""
+        self._unmerged.show_base(self.buffers, self.base_buffers)
         if self.kind == "local" and self._unsent is None:
             self._unsent = self._gathered().sub_(self.anchor)
             self.anchor.copy_(self.base)
@@ -289,6 +298,7 @@ class Replica:
 
     def hide_base(self) -> None:
         """Undo `show_base`: add the unsent changes to the model again, because training goes on."""
+        self._unmerged.hide_base(self.buffers, self.base_buffers)
         if self._unsent is not None:
             for span, local in self._copies(self.layout.ranges(), write=True):
                 local.add_(self._unsent[span])

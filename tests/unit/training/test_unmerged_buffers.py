@@ -1,0 +1,85 @@
+"""A version that arrives does not undo what a learner has done to its buffers since its push."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from plesio.training.learner.replica import Replica
+from plesio.training.tensors.unmerged_buffers import combined
+from plesio.training.tensors.updates import Values
+
+
+def learner(kind: Any = "local") -> Replica:
+    model = torch.nn.Linear(1, 1)
+    for name, value in {"count": torch.tensor(0), "sum": torch.zeros(2), "order": torch.arange(5)}.items():
+        model.register_buffer(name, value)
+    replica = Replica([model], [torch.optim.SGD(model.parameters())], None)
+    replica.keep_state()
+    replica.set_kind(kind)
+    return replica
+
+
+def step(replica: Replica) -> None:
+    replica.buffers["count"] += 1
+    replica.buffers["sum"] += 1
+    replica.buffers["order"].copy_(replica.buffers["order"].roll(1))
+
+
+def arrive(replica: Replica, buffers: bytes, lacks: int = 0) -> None:
+    replica.advance("delta", Values(torch.zeros(2), replica.layout.ranges()), buffers, b"", (), lacks)
+
+
+def values(replica: Replica) -> dict[str, Any]:
+    return {name: x.tolist() for name, x in replica.buffers.items()}
+
+
+@given(st.sampled_from(["local", "served"]), st.lists(st.sampled_from(["step", "push", "version", "epoch"]), max_size=40))
+def test_a_single_learner_keeps_every_change(kind: str, events: list[str]) -> None:
+    replica, plain, pushes = learner(kind), learner(), deque[bytes]()
+    for event in events:
+        if event == "step":
+            step(replica)
+            step(plain)
+        elif event == "push":
+            pushes.append(replica.changed_buffers())
+        elif event == "version" and pushes:
+            arrive(replica, pushes.popleft(), len(pushes))
+        elif event == "epoch":
+            replica.show_base()
+            replica.hide_base()
+        assert values(replica)["count"] == values(plain)["count"] and values(replica)["sum"] == values(plain)["sum"]
+
+
+def test_after_an_epoch_the_model_has_the_versions_buffers_and_the_scripts_edits_stay() -> None:
+    replica = learner()
+    step(replica)
+    push = replica.changed_buffers()
+    step(replica)
+    arrive(replica, push)
+    replica.show_base()
+    assert values(replica) == {"count": 1, "sum": [1, 1], "order": [4, 0, 1, 2, 3]}
+    replica.buffers["sum"].zero_()
+    replica.hide_base()
+    assert values(replica) == {"count": 2, "sum": [0, 0], "order": [3, 4, 0, 1, 2]}
+
+
+@pytest.mark.parametrize(
+    ("own", "before", "new", "expected"),
+    [
+        (13.0, 10.0, 8.0, 11.0),
+        (1.0, 0.0, 1.0, 1.0),  # a flag that two learners have set
+        (0.25, 1.0, 0.5, 0.25),  # a variance
+        (float("nan"), 1.0, 2.0, 2.0),
+        (13, 10, 9, 13),
+        (13, 10, 20, 20),
+        ([1, 0, 2], [0, 1, 2], [2, 1, 0], [2, 1, 0]),  # indices
+    ],
+)
+def test_the_changes_of_two_learners_give_a_value_that_makes_sense(own: Any, before: Any, new: Any, expected: Any) -> None:
+    assert combined(*map(torch.tensor, (own, before, new))).tolist() == expected
