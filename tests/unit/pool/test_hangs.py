@@ -90,6 +90,14 @@ def test_a_node_sees_that_a_child_of_a_task_writes_a_file(step: str, writes: boo
         assert not watch.has_written(task.pid, 9, 60.0)
 
 
+def test_a_log_that_a_slot_shares_with_its_node_does_not_count_as_written(tmp_path: Path) -> None:
+    watch, log = WriteWatch(), (tmp_path / "log").open("wb", buffering=0)
+    with log, subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[log.fileno()]) as task:
+        for now_s in (100.0, 110.0, 120.0):
+            log.write(b"a line of another slot")
+            assert not watch.has_written(task.pid, 9, now_s)
+
+
 def test_an_outage_of_the_coordinator_does_not_count_as_a_hang() -> None:
     bench = hung_task()
     live(bench, 1)

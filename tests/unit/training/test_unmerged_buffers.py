@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plesio.training.learner.replica import Replica
+from plesio.training.tensors.buffers import mean
 from plesio.training.tensors.unmerged_buffers import combined
 from plesio.training.tensors.updates import Values
 
@@ -82,4 +83,28 @@ def test_after_an_epoch_the_model_has_the_versions_buffers_and_the_scripts_edits
     ],
 )
 def test_the_changes_of_two_learners_give_a_value_that_makes_sense(own: Any, before: Any, new: Any, expected: Any) -> None:
-    assert combined(*map(torch.tensor, (own, before, new))).tolist() == expected
+    assert combined(*({"x": torch.tensor(x)} for x in (own, before, new)))["x"].tolist() == pytest.approx(expected)
+
+
+@given(st.integers(0, 1000))
+def test_a_covariance_stays_positive_semidefinite(seed: int) -> None:
+    rows = torch.randn(3, 4, 2, dtype=torch.float64, generator=torch.Generator().manual_seed(seed))
+    assert torch.linalg.eigvalsh(combined(*({"cov": x @ x.T} for x in rows))["cov"]).min() > -1e-9
+
+
+def test_a_sum_fits_its_integer_count_but_a_pointer_gets_no_mean() -> None:
+    def state(count: int) -> dict[str, torch.Tensor]:
+        return {"m.sum": torch.tensor(5.0 * count), "m.count": torch.tensor(count), "m.ptr": torch.tensor(count)}
+
+    for found in combined(state(130), state(100), state(60)), mean([state(130), state(50)], [1.001, 1]):
+        assert (round(float(found["m.sum"]) / 5), int(found["m.count"]), int(found["m.ptr"])) == (90, 90, 130)
+
+
+def test_the_held_out_loss_is_measured_with_the_versions_buffers() -> None:
+    replica = learner()
+    replica.evaluate = lambda model: float(model.count)
+    step(replica)
+    push = replica.changed_buffers()
+    step(replica)
+    arrive(replica, push)
+    assert (replica.measure_loss(), values(replica)["count"]) == (1, 2)

@@ -10,7 +10,15 @@ from typing import Any
 
 import pytest
 import torch
-from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, LambdaLR, LRScheduler, SequentialLR, StepLR
+from torch.optim.lr_scheduler import (
+    ChainedScheduler,
+    CosineAnnealingLR,
+    ExponentialLR,
+    LambdaLR,
+    LRScheduler,
+    SequentialLR,
+    StepLR,
+)
 
 from plesio.training.prepared import schedules
 
@@ -154,6 +162,15 @@ def test_an_own_cosine_for_one_learners_steps_does_not_rise_again(capsys: pytest
     found = train(lambda optimizer: calling(WarmCosine(optimizer, "total_steps", 85)), 2)
     assert max(found) == 85 and found[85] == 0
     assert "WarmCosine reached its end after 85 steps" in capsys.readouterr().err
+
+
+def test_a_periodic_cosine_does_not_stop_in_each_period() -> None:
+    assert max(train(lambda optimizer: calling(CosineAnnealingLR(optimizer, 10)), 2)) > 0.7 * EPOCHS * STEPS
+
+
+def test_a_scheduler_that_is_made_from_the_class_of_another_follows_the_run() -> None:
+    found = train(lambda optimizer: calling(type(StepLR(optimizer, 5))(optimizer, 7)), 3, late=True)
+    assert EPOCHS * STEPS // 3 - 4 <= max(found) <= EPOCHS * STEPS // 3
 
 
 def test_a_later_scheduler_follows_the_run_although_it_skips_the_init_of_its_base() -> None:

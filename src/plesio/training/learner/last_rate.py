@@ -52,6 +52,7 @@ class LastRate:
         self._taken = 0  # how many steps `advance` has kept; some schedulers have no `last_epoch`
         self._peak = 0.0  # the highest sum of the rates so far
         self._written, self._fell_at = math.inf, 0  # the sum of the rates after the last step; the last step that lowered it
+        self._cycles = False  # whether the rate has risen after the schedule's named length, which is then a period
 
     def advance(self, scheduler: Any, step: Callable[[Any], None], ends_early: bool = False) -> None:
         """Call `step`. After a decay, undo it if it fails or gives an invalid rate, as `(1 - step / total) ** 0.9` can.
@@ -78,7 +79,8 @@ class LastRate:
             for group, rate in zip(groups, rates, strict=True):
                 group["lr"] = rate
             return
-        self._fell_at = taken + 1 if written < self._written else self._fell_at
+        self._cycles |= written > self._written and 0 < _named_length(scheduler) <= taken
+        self._fell_at = taken + 1 if written < self._written and not self._cycles else self._fell_at
         self._taken, self._written = self._taken + 1, written
 
     def _has_decayed(self, rates: list[Any]) -> bool:

@@ -283,10 +283,10 @@ def _follow(scheduler: LRScheduler, script: RunProgress, scale: int, is_older: b
     own = parameters_of(getattr(scheduler, "optimizer", None))
     if (
         any(own & parameters_of(optimizer) for optimizer in script.optimizers)
-        and type(scheduler) not in _classes
+        and not (type(scheduler) in _classes and scheduler in _following)  # another class may be unhashable
         and not isinstance(scheduler, ReduceLROnPlateau)
     ):
-        scheduler.__class__ = _class_of(type(scheduler))
+        scheduler.__class__ = _class_of(_classes.get(type(scheduler), type(scheduler)))
         _following[scheduler] = Following(script, scale, is_older)
         _following[scheduler].for_share = scale > 1
         if script.replaying:

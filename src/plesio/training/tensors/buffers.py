@@ -1,15 +1,17 @@
 """A model's buffers, such as batch-norm statistics. They are not trained, but they are a part of what the model has learned.
 
 With each push, a learner sends the buffers that have changed, without a codec. The next version contains the weighted mean
-of floating-point buffers, and one learner's values of the others, such as counters. The outer optimizer changes no buffer.
+of floating-point buffers, and one learner's values of most others; see `mean`. The outer optimizer changes no buffer.
 Frozen parameters are kept with the buffers, but learners send them only once; their names begin with the prefix `FROZEN`.
 """
 
 from __future__ import annotations
 
 import math
+import re
 import sys
 from collections.abc import Mapping, Sequence
+from fractions import Fraction
 from hashlib import sha256
 
 import msgspec
@@ -23,6 +25,7 @@ FROZEN = "="
 EDITED = "frozen_edited"  # a download has a tensor of this name if the frozen parameters differ from the first version's
 OMITTED_BYTES = 1 << 20  # a download always contains the frozen parameters if their total size is below this
 INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by their size in bytes
+COUNT = re.compile("count|cnt|total|seen|(^|_)(n|num)(_|$)", re.IGNORECASE)  # see `is_count`
 LIMIT_BYTES = 15 << 20  # the largest total size of the buffers in a message; a message's body has at most 16 MiB
 
 
@@ -120,21 +123,37 @@ def write(values: Mapping[str, Tensor], into: Mapping[str, Tensor]) -> None:
 def mean(parts: Sequence[Mapping[str, Tensor]], weights: Sequence[float]) -> dict[str, Tensor]:
     """Return the weighted mean of each buffer over the parts that contain it.
 
-    For a buffer of integers or booleans, return the values of the part with the largest weight.
+    For a buffer of integers or booleans, return the values of the part with the largest weight. The exception is a count
+    in a module with floating-point buffers. It is averaged, because the script may divide these buffers by it.
     """
-    found = {}
+    found, with_floats = {}, {module_of(name) for part in parts for name, x in part.items() if x.is_floating_point()}
     for name in sorted({name for part in parts for name in part}):
         known = [(w, part[name]) for w, part in zip(weights, parts, strict=True) if name in part and w > 0]
-        whole = sum(w for w, _ in known)
         if not known:
             continue
-        largest = max(known, key=lambda item: item[0])[1]
-        if largest.is_floating_point() or largest.is_complex():
-            wide = torch.promote_types(largest.dtype, torch.float64)
-            found[name] = sum((w / whole * b.to(wide) for w, b in known), largest.to(wide) * 0).to(largest.dtype)
-        else:
-            found[name] = largest
+        x = max(known, key=lambda item: item[0])[1]
+        is_averaged = x.is_floating_point() or x.is_complex() or (is_count(name, x) and module_of(name) in with_floats)
+        found[name] = weighted(known) if is_averaged else x
     return found
+
+
+def weighted(parts: Sequence[tuple[float, Tensor]]) -> Tensor:
+    """Return the mean of (weight, tensor) pairs. The mean of single integers is rounded."""
+    whole, first = sum(w for w, _ in parts), parts[0][1]
+    if first.is_floating_point() or first.is_complex():
+        wide = torch.promote_types(first.dtype, torch.float64)
+        return sum((w / whole * x.to(wide) for w, x in parts), first.to(wide) * 0).to(first.dtype)
+    total = sum(Fraction(w) * int(x) for w, x in parts) / sum(Fraction(w) for w, _ in parts)  # a float could overflow
+    return torch.full_like(first, round(total))
+
+
+def module_of(name: str) -> str:
+    return name.rpartition(".")[0]
+
+
+def is_count(name: str, buffer: Tensor) -> bool:
+    """Return whether a buffer is a single integer that seems to count. Others, such as a queue's pointer, have no mean."""
+    return buffer.numel() == 1 and buffer.dtype in INTEGERS.values() and bool(COUNT.search(name.rpartition(".")[2]))
 
 
 def checksums(tensors: Mapping[str, Tensor], wide_below: int = 1 << 22) -> dict[str, int]:

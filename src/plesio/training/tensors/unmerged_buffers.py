@@ -5,7 +5,7 @@ A learner trains on while its push travels. If the version replaced the buffers,
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Mapping
 
 import torch
@@ -14,20 +14,37 @@ from torch import Tensor
 from plesio.training.tensors import buffers
 
 
-def combined(own: Tensor, before: Tensor, new: Tensor) -> Tensor:
-    """Return a version's value `new`, plus the learner's change from `before` to `own`, which the version lacks.
+def combined(own: Mapping[str, Tensor], before: Mapping[str, Tensor], new: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a version's buffers `new`, with as much as possible of the learner's change from `before` to `own`.
 
-    Each number stays between `own` and `new`. So a variance stays positive, and a flag that both have set is not doubled.
+    Each module gets a weighted mean of `own` and `new`, with one weight for all its buffers. So whatever holds in both
+    stays true: a covariance is positive definite, a sum fits its count, and a flag that both have set is not doubled.
     """
-    if buffers.is_same(own, before):
-        return new
-    if own.is_floating_point():
-        wide = torch.promote_types(own.dtype, torch.float32)
-        x, old, y = own.to(wide), before.to(wide), new.to(wide)
-        found = (x + (y - old)).clamp(torch.minimum(x, y), torch.maximum(x, y))
-        return torch.where(x.isfinite() & found.isfinite() & (x != old), found, y).to(own.dtype)
-    is_counter = own.numel() == 1 and not own.is_complex() and own.item() > max(before.item(), new.item())
-    return own.clone() if is_counter or buffers.is_same(new, before) else new
+    found, changed = dict(new), buffers.changed(own, {name: before[name] for name in own})
+    shares: defaultdict[str, list[float]] = defaultdict(list)
+    for name, x in changed.items():
+        if x.is_floating_point() and not buffers.is_same(x, new[name]):
+            shares[buffers.module_of(name)].append(_share(x, before[name], new[name]))
+    for name, x in changed.items():
+        of_module = shares[buffers.module_of(name)]
+        if of_module and (x.is_floating_point() or buffers.is_count(name, x)):
+            share = sum(of_module) / len(of_module)
+            if share > 0:  # not NaN
+                found[name] = x.clone() if share == 1 else buffers.weighted([(share, x), (1 - share, new[name])])
+        elif buffers.is_same(new[name], before[name]) or _has_risen(x, before[name], new[name]):
+            found[name] = x.clone()
+    return found
+
+
+def _share(own: Tensor, before: Tensor, new: Tensor) -> float:
+    """Return which share of the distance from `new` to `own` is the learner's change. NaN if `own` is not finite."""
+    wide = torch.promote_types(own.dtype, torch.float32)
+    distance, change = own.to(wide) - new.to(wide), own.to(wide) - before.to(wide)
+    return float(torch.minimum((change * distance.sign()).clamp(min=0), distance.abs()).sum() / distance.abs().sum())
+
+
+def _has_risen(own: Tensor, before: Tensor, new: Tensor) -> bool:
+    return own.numel() == 1 and not own.is_complex() and own.item() > max(before.item(), new.item())
 
 
 class UnmergedBuffers:
@@ -49,16 +66,14 @@ class UnmergedBuffers:
         merged: dict[str, Tensor] = {}
         while len(self._pushed) > lacks:
             merged = self._pushed.popleft()
-        for name, value in new.items():
-            value = value.to(own[name].device)
-            mine = own[name].detach() if self._hidden is None else self._hidden.get(name)
-            found = value if mine is None else combined(mine, merged.get(name, base[name]), value)
-            for later in self._pushed:  # only the script's changes count as changes since a push
-                if name in later and mine is not None and found.is_floating_point():
-                    later[name] = found + (later[name] - mine)
-            kept = self._kept if self._hidden is None else self._hidden
-            kept[name] = found
-            buffers.write({name: found if self._hidden is None else value}, own)
+        new = {name: x.to(own[name].device) for name, x in new.items()}
+        source = own if self._hidden is None else self._hidden
+        mine = {name: source[name].detach() for name in new if name in source}
+        found = combined(mine, {**base, **merged}, new)
+        for later in self._pushed:  # only the script's changes count as changes since a push
+            later |= {x: found[x] + (later[x] - mine[x]) for x in later if x in mine and found[x].is_floating_point()}
+        (self._kept if self._hidden is None else self._hidden).update(found)
+        buffers.write(found if self._hidden is None else new, own)
 
     def show_base(self, own: Mapping[str, Tensor], base: Mapping[str, Tensor]) -> None:
         """Let the model have the version's buffers, like all other learners. Those that the script has changed stay."""
