@@ -146,7 +146,10 @@ class PoolSupervisor(Supervisor):
         return False
 
     def _submit_again(self, index: int) -> None:
-        """Runs in a thread. If the run has begun to stop meanwhile, `_cancel_tasks` may have missed the new task."""
+        """Submit a learner's task again. This method is called in a thread.
+
+        If the run has begun to stop meanwhile, cancel the new task here, because `_cancel_tasks` may have missed it.
+        """
         task = self.learner_tasks[index] = submit_learner(self.client, self.record, self.plan.spec, index)
         if self.ending:
             self.client.cancel([task.name])

@@ -100,7 +100,10 @@ class ClientMessages:
         self._positions += [self._submitted]  # not `append`, because Ctrl-C can interrupt at a call
 
     def defer(self, settlement: SettleMessages) -> bool:
-        """Defer a new settlement if it is an ack that must wait for submissions. Return whether it must."""
+        """Hold back a new acknowledgement if it must wait. Return True if it is held back. A requeue never waits.
+
+        It waits until the pool has answered all that this client submitted between receiving and acknowledging the messages.
+        """
         if settlement.ok and self._positions:
             since = min((self._unsettled.get(id, self._submitted) for id in settlement.ids), default=self._submitted)
             if (newest := self._positions[-1]) > since:

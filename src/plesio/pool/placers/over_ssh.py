@@ -79,10 +79,13 @@ def has_proxy(ssh: Sequence[str], host: str) -> bool:
 
 
 def _default_python(own: Path) -> str:
-    """Return a shell script that ends with the command for a host's Python. It checks that path as `risk_of` does.
+    """Return a shell script that checks the path of a host's Python, and ends with the command that starts this Python.
 
-    It also checks the target of each link on the way. Python looks for its library in all folders above it, so another
-    user must not own `lib` in a public folder there. Its files cannot be checked, because that user can hide them.
+    Like `placed_worker.risk_of`, the script refuses a path if a part of it belongs to another user and lies in a folder
+    that all users can write to. The script checks the target of each link in the same way.
+    Python looks for its library in all folders above its executable. So if all users can write to such a folder, the script
+    also refuses another user's `lib`, `lib64` or `pyvenv.cfg` in it. Checking the files in `lib` would not be enough,
+    because their owner can hide them.
     """
     public = '[ -n "$(find -H "$(dirname "$path")" -prune -perm -002)" ]'
     foreign = '[ -z "$(find "$path" -prune -user 0 -o -prune -user "$(id -u)")" ]'

@@ -81,7 +81,10 @@ _seen: dict[int, int] = {}  # see SlotUp.seen
 
 
 def note_seen(term: int, facts: int) -> None:
-    """Record that the journal held at least `facts` facts in this term. The pool can then notice a restored backup."""
+    """Record a number of facts that the journal is known to have held in this term. Keep the highest number.
+
+    The slot reports it when it connects. If the journal then has fewer facts, the pool knows that it is new or a backup.
+    """
     if facts > _seen.get(term, 0):
         _seen[term] = facts
 

@@ -217,7 +217,7 @@ class WorkerSlot:
                     )
 
     def _return_tasks(self, ids: tuple[int, ...], requeued: bool = False) -> None:
-        """Remove these tasks from the queue, and cancel concurrent ones. Tell the pool, unless it has `requeued` them."""
+        """Drop these tasks: cancel running coroutines, and return queued tasks to the pool unless `requeued` is true."""
         unwanted = set(ids)
         if self.concurrent is not None:
             self.concurrent.cancel(unwanted)

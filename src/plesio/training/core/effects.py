@@ -97,7 +97,10 @@ class AnswerShared(ToLearner, frozen=True):
 
 
 class PassOnShared(ToLearner, frozen=True):
-    """To a learner: the answer to GossipShared, with the coordinator's stamps, and an entry that you lack."""
+    """To a learner: the answer to GossipShared, about a shared tensor with eventual consistency.
+
+    `known`: for each writer, the newest stamp that the coordinator has. `entry`: an entry that the learner lacks, or None.
+    """
 
     key: str
     request: int

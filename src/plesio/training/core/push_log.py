@@ -50,7 +50,7 @@ class UnsentWork(msgspec.Struct):
 
 
 class OwedWork(msgspec.Struct):
-    """The units that were finished before a push of a fragment, and the fragments that were not pushed since."""
+    """Finished `units` whose steps are not yet pushed in all fragments. `fragments`: those that still need a push."""
 
     units: set[UnitId]
     fragments: set[int]

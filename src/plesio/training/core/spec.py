@@ -11,7 +11,10 @@ from plesio.training.strategies.schedule import Schedule
 
 
 class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of a run. The first round waits for this many `learners`, but at most START_WAIT_S seconds."""
+    """The settings of a run.
+
+    `learners`: how many learners the first round waits for. It waits at most `rounds.START_WAIT_S` seconds.
+    """
 
     run: str
     learners: int

@@ -61,8 +61,10 @@ class Layout:
         cls, parameters: Mapping[str, Tensor], buffers: str = "", aliases: Mapping[str, str] = MappingProxyType({}),
         untrained: Sequence[str] = (), sparse: Sequence[str] = (), places: Mapping[str, Place] = MappingProxyType({}),
     ) -> Layout:  # fmt: skip
-        """Return the layout of these parameters. `buffers`: see `buffers.describe`. The others: see ModelTensors.
+        """Return the layout of these parameters.
 
+        `buffers`: the text that `buffers.describe` returns. `aliases`, `untrained` and `sparse`: as in ModelTensors.
+        `places`: by name, where this rank's part of a tensor lies in the whole tensor.
         Raises UserError if there are no parameters, or if their dtypes differ or are complex.
         """
         dtypes = {p.dtype: name for name, p in reversed(list(parameters.items()))}
