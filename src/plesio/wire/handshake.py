@@ -75,7 +75,7 @@ def agree(newest: int, oldest: int) -> int:
     supported = f"{OLDEST_VERSION} to {PROTOCOL_VERSION}" if OLDEST_VERSION < PROTOCOL_VERSION else PROTOCOL_VERSION
     raise ProtocolRefused(
         f"the client uses protocol version {newest}, but the server supports only {supported}; "
-        "install the same version of plesio on both"
+        "install the same version of plesio on both, and restart a command that was started before an upgrade"
     )
 
 

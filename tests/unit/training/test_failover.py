@@ -171,3 +171,9 @@ def test_a_standby_needs_free_inodes_if_its_disk_counts_them(
 def test_a_deleted_lease_file_is_explained(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match="deleted or moved while the run used it; if a standby takes over"):
         LeaseFile(tmp_path).is_held()
+
+
+@pytest.mark.parametrize(("stops_run", "command"), [(False, "plesio run --standby"), (True, "plesio resume")])
+def test_a_leader_that_ends_its_standbys_too_advises_to_resume(stops_run: bool, command: str, tmp_path: Path) -> None:
+    leader = mock.Mock(FailoverSupervisor, standbys=[("b", 1)], _stops_run=stops_run, run_dir=tmp_path, plan=mock.Mock())
+    assert command in FailoverSupervisor.how_to_continue(leader)

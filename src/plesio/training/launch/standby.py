@@ -75,7 +75,7 @@ class FailoverSupervisor(Supervisor):
         return not self.displaced and self.lease_file.epoch() > 0
 
     def how_to_continue(self) -> str:
-        goes_on = not self.leads() or self.standbys
+        goes_on = not self.leads() or (self.standbys and not self._stops_run)
         return "start this machine again with `plesio run --standby`" if goes_on else super().how_to_continue()
 
     async def run(self) -> None:

@@ -154,5 +154,6 @@ def finish(copy: WorkingCopy) -> None:
         raise
     except StoreError as error:
         raise StoreError(
-            f"{error}; the last upload has failed, so the newest logs and the report are only in {copy.run_dir}"
+            f"{error}; the last upload has failed, so the newest logs and the report are only in {copy.run_dir}. "
+            "If the training has finished, `plesio report` with the run's --dir writes the report there"
         ) from error
