@@ -55,7 +55,7 @@ def show_record(record: Row, as_json: bool) -> None:
         return
     width = max(14, *(len(key) + 2 for key in record))
     for key, value in record.items():
-        print(printable_lines(f"{key:{width}}{value if isinstance(value, str) else _cell(value)}"))
+        print(printable_lines(f"{key:{width}}{value if isinstance(value, str) else _cell(value)}").replace("\n", "\n  "))
 
 
 def _cell(value: Any) -> str:

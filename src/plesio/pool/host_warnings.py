@@ -11,7 +11,7 @@ from plesio.pool.core.transaction import VolatilePool
 
 AGAIN_S = 600.0  # the least time between two equal warnings
 MAX_WARNINGS = 20  # of one kind within AGAIN_S
-LOST = "the worker {} has ended or does not answer, so its tasks go back to the queue; `plesio top` shows if it returns"
+LOST = "the worker {} has ended or does not answer, so its tasks go back to the queue; see `plesio tasks workers`"
 UNIMPORTABLE = (
     "a task of {} has failed, because no worker can import it; perhaps its name is wrong, its code was edited, or its "
     "module raises an error. "

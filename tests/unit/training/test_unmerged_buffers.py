@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plesio.training.learner.replica import Replica
-from plesio.training.tensors.buffers import mean
+from plesio.training.synchronizer.guests import _largest_finite
+from plesio.training.tensors.buffers import mean, pack, unpack
 from plesio.training.tensors.unmerged_buffers import combined
 from plesio.training.tensors.updates import Values
 
@@ -108,3 +109,14 @@ def test_the_held_out_loss_is_measured_with_the_versions_buffers() -> None:
     step(replica)
     arrive(replica, push)
     assert (replica.measure_loss(), values(replica)["count"]) == (1, 2)
+
+
+def test_float8_and_empty_buffers_keep_their_dtype() -> None:
+    own, before, new = ({"x": torch.tensor([x]).to(torch.float8_e4m3fn)} for x in (4.0, 3.0, 2.0))
+    assert combined(own, before, new)["x"].item() == mean([own, new], [1, 1])["x"].item() == 3
+    empty = {"x": torch.empty(0, dtype=torch.int64)}
+    assert unpack(pack(empty), empty)["x"].dtype == torch.int64
+
+
+def test_the_limit_for_guests_sees_a_complex_number_whose_magnitude_overflows() -> None:
+    assert _largest_finite([torch.tensor([3e38 + 3e38j])]) > 1e38

@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import (
     StepLR,
 )
 
-from plesio.training.prepared import schedules
+from plesio.training.prepared import restarts, schedules
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 EPOCHS, STEPS = 4, 30
@@ -176,3 +176,9 @@ def test_a_scheduler_that_is_made_from_the_class_of_another_follows_the_run() ->
 def test_a_later_scheduler_follows_the_run_although_it_skips_the_init_of_its_base() -> None:
     found = train(lambda optimizer: calling(WithoutInit(optimizer)), 3, late=True)
     assert EPOCHS * STEPS // 3 - 4 <= max(found) <= EPOCHS * STEPS // 3
+
+
+@pytest.mark.parametrize(("rates", "fits"), [((0.05, 0.5), True), ((math.nan, 1), False), ((1e3, 1), False), ((), False)])
+def test_a_late_learner_ignores_an_implausible_plateau_state(rates: tuple[float, ...], fits: bool) -> None:
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(torch.optim.SGD([torch.ones(1)], lr=0.1))
+    assert restarts._fits((math.inf, 2, 0, 1, *rates), scheduler) == fits

@@ -28,8 +28,8 @@ def counted(recipe: Recipe) -> dict[str, float]:
 
 def note_unleased(tx: PoolTransaction, heartbeat: NodeUp) -> None:
     """Record the tasks that work in slots that the pool has removed, as after a cut link. They still use resources."""
-    running = zip(heartbeat.slots, heartbeat.running, strict=False)
-    ids = {name: id for (name, _), id in running if name not in tx.durable.slots and name not in heartbeat.waiting}
+    running, waiting = zip(heartbeat.slots, heartbeat.running, strict=False), set(heartbeat.waiting)
+    ids = {name: id for (name, _), id in running if name not in tx.durable.slots and name not in waiting}
     recipes = ((name, tx.tasks.records[id].recipe) for name, id in ids.items() if id in tx.tasks.records)
     # A task that yields may never end, so it does not count.
     tx.volatile.unleased[heartbeat.node] = {name: x for name, x in recipes if not x.yields_s}

@@ -16,10 +16,9 @@ from plesio.training.core.evaluations import NEWEST, RATES
 from plesio.training.core.units import UnitId
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
-from plesio.training.prepared.restarts import RatedScript
+from plesio.training.prepared.restarts import GROWTH, RatedScript
 from plesio.training.prepared.schedules import catch_up
 
-GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
 DIFFERENT = (
     "after its replay, this learner has the learning rate {}, but the run had {} in this epoch. If you have not changed the "
     "schedule, the replay has changed the rate in another way; put all changes of the rate under `if not run.replaying:`"

@@ -73,6 +73,7 @@ UNKNOWN = (
     "To keep both, save and load the optimizer and the scheduler in your own checkpoint"
 )
 WATCHED_STEPS = 3
+GROWTH = 1000.0  # a rate from the coordinator may be a guest's, so it may be at most so many times the script's own
 
 
 def _is_copy(found: nn.Module, model: nn.Module) -> bool:
@@ -272,6 +273,14 @@ class RatedScript(Protocol):
     def resumed(self) -> bool: ...
 
 
+def _fits(state: tuple[float, ...], scheduler: Any) -> bool:
+    """Return whether a state from `Plateaus._exchange` is plausible. A guest may have written it."""
+    groups, defaults = scheduler.optimizer.param_groups, getattr(scheduler.optimizer, "defaults", {})
+    own = (float(group.get(key) or 0) for group in (*groups, defaults) for key in ("lr", "initial_lr"))
+    limits = [sys.float_info.max] * 3 + [GROWTH * max(own)] * len(groups) + [GROWTH] * len(groups)
+    return len(state) == len(limits) + 1 and all(0 <= x <= limit for x, limit in zip(state[1:], limits, strict=True))
+
+
 class Plateaus:
     """Replaces `ReduceLROnPlateau.step` in a learner's process, because schedulers have no hooks.
 
@@ -341,7 +350,7 @@ class Plateaus:
             state = scheduler.best, scheduler.num_bad_epochs, scheduler.cooldown_counter
             by_batch: float = is_stepped_by_batch(scheduler.optimizer)
             engine.share(name, tuple(map(float, (*state, by_batch, *(x["lr"] for x in groups), *self._factors[number]))))
-        elif (found := engine.ask_part(name, 1)) is not None and found.part is None:
+        elif (found := engine.ask_part(name, 1)) is not None and found.part is None and _fits(found.sums, scheduler):
             scheduler.best, bad, cooldown, by_batch, *both = found.sums
             rates, factors = both[: len(groups)], both[len(groups) :]
             scheduler.num_bad_epochs, scheduler.cooldown_counter = int(bad), int(cooldown)

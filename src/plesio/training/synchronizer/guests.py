@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+import torch
 from torch import Tensor
 
 from plesio.training.core.names import OWN
@@ -51,5 +52,6 @@ class GuestLimits:
 def _largest_finite(buffers: Iterable[Tensor]) -> float:
     """Return the largest finite magnitude. Skip integers: they may be hashes or seeds, which have no scale."""
     found = (x for x in buffers if x.numel() and (x.is_floating_point() or x.is_complex()))
-    magnitudes = ((x.float() if x.element_size() == 1 else x).abs().nan_to_num(0.0, 0.0) for x in found)
+    real = (torch.view_as_real(x.resolve_conj()) if x.is_complex() else x for x in found)  # `abs` could overflow
+    magnitudes = ((x.float() if x.element_size() == 1 else x).abs().nan_to_num(0.0, 0.0) for x in real)
     return max((float(x.max()) for x in magnitudes), default=0.0)

@@ -105,8 +105,8 @@ def unpack(data: bytes, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
         buffer = None if name.startswith(FROZEN) else like.get(name)
         if buffer is None or len(raw) != buffer.numel() * buffer.element_size():
             raise CodecError(f"received {len(raw)} bytes for a buffer {name[:80]!r}, which does not fit the model")
-        values[name] = torch.frombuffer(bytearray(raw), dtype=buffer.dtype) if raw else torch.empty(0, device="cpu")
-        values[name] = values[name].view(buffer.shape)
+        flat = torch.frombuffer(bytearray(raw), dtype=buffer.dtype) if raw else buffer.new_empty(0, device="cpu")
+        values[name] = flat.view(buffer.shape)
         _check_finite(name, values[name])
     return values
 
@@ -141,7 +141,7 @@ def weighted(parts: Sequence[tuple[float, Tensor]]) -> Tensor:
     """Return the mean of (weight, tensor) pairs. The mean of single integers is rounded."""
     whole, first = sum(w for w, _ in parts), parts[0][1]
     if first.is_floating_point() or first.is_complex():
-        wide = torch.promote_types(first.dtype, torch.float64)
+        wide = torch.complex128 if first.is_complex() else torch.float64
         return sum((w / whole * x.to(wide) for w, x in parts), first.to(wide) * 0).to(first.dtype)
     total = sum(Fraction(w) * int(x) for w, x in parts) / sum(Fraction(w) for w, _ in parts)  # a float could overflow
     return torch.full_like(first, round(total))

@@ -29,8 +29,10 @@ def combined(own: Mapping[str, Tensor], before: Mapping[str, Tensor], new: Mappi
         of_module = shares[buffers.module_of(name)]
         if of_module and (x.is_floating_point() or buffers.is_count(name, x)):
             share = sum(of_module) / len(of_module)
-            if share > 0:  # not NaN
-                found[name] = x.clone() if share == 1 else buffers.weighted([(share, x), (1 - share, new[name])])
+            if share > 0 and x.is_floating_point():  # a share of NaN keeps the version's values
+                found[name] = torch.lerp(_wide(new[name]), _wide(x), share).to(x.dtype)
+            elif share > 0:
+                found[name] = buffers.weighted([(share, x), (1 - share, new[name])])
         elif buffers.is_same(new[name], before[name]) or _has_risen(x, before[name], new[name]):
             found[name] = x.clone()
     return found
@@ -38,9 +40,13 @@ def combined(own: Mapping[str, Tensor], before: Mapping[str, Tensor], new: Mappi
 
 def _share(own: Tensor, before: Tensor, new: Tensor) -> float:
     """Return which share of the distance from `new` to `own` is the learner's change. NaN if `own` is not finite."""
-    wide = torch.promote_types(own.dtype, torch.float32)
-    distance, change = own.to(wide) - new.to(wide), own.to(wide) - before.to(wide)
+    distance, change = _wide(own) - _wide(new), _wide(own) - _wide(before)
     return float(torch.minimum((change * distance.sign()).clamp(min=0), distance.abs()).sum() / distance.abs().sum())
+
+
+def _wide(x: Tensor) -> Tensor:
+    """Return the tensor with at least 32 bits. Torch has no arithmetic for float8, and some devices have no float64."""
+    return x if x.element_size() >= 4 else x.float()
 
 
 def _has_risen(own: Tensor, before: Tensor, new: Tensor) -> bool:
@@ -71,7 +77,8 @@ class UnmergedBuffers:
         mine = {name: source[name].detach() for name in new if name in source}
         found = combined(mine, {**base, **merged}, new)
         for later in self._pushed:  # only the script's changes count as changes since a push
-            later |= {x: found[x] + (later[x] - mine[x]) for x in later if x in mine and found[x].is_floating_point()}
+            for name in [name for name, x in later.items() if name in mine and x.is_floating_point()]:
+                later[name] = (_wide(found[name]) + (_wide(later[name]) - _wide(mine[name]))).to(mine[name].dtype)
         (self._kept if self._hidden is None else self._hidden).update(found)
         buffers.write(found if self._hidden is None else new, own)
 
