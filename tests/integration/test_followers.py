@@ -248,6 +248,21 @@ def test_a_follower_says_so_if_another_run_has_the_finished_runs_folder(start: S
         wait_for(lambda: weights.update() or "now contains another run" in capsys.readouterr().err, "the warning")
 
 
+def test_a_follower_says_so_if_its_link_leads_to_another_run(start: Start, tmp_path: Path, capsys: Any) -> None:
+    run, link = start(zeros()), tmp_path / "latest"
+    (tmp_path / "other").mkdir()
+    for folder in tmp_path, tmp_path / "other":
+        (folder / "run.json").write_bytes(msgspec.json.encode(run.spec))
+    announce(tmp_path, "127.0.0.1", int(run.address.rpartition(":")[2]), TOKEN, "")
+    link.symlink_to(tmp_path)
+    with run_lock.holding(tmp_path, "", print, False), plesio.follow(link, zeros(), timeout_s=60) as weights:
+        assert not weights.replaced
+        link.unlink()
+        link.symlink_to(tmp_path / "other")
+        assert "now contains another run" in weights.trouble
+        wait_for(lambda: weights.update() or "now contains another run" in capsys.readouterr().err, "the warning")
+
+
 def test_a_follower_says_so_if_the_result_did_not_arrive(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "FAREWELL_S", 0.0)
     run = start(zeros(128))

@@ -7,10 +7,12 @@ from typing import Any
 import pytest
 from msgspec import json
 
+from chaos.waiting import wait_for
+from plesio.pool.client import notices
 from plesio.pool.client.requirements import LOCK_REPLIES, RequirementWatch
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
-from plesio.pool.core.options import Recipe, task_id
+from plesio.pool.core.options import CodeOrigin, Recipe, task_id
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
 from tests.pool_by_hand import ANN, FN, Bench
@@ -67,3 +69,15 @@ def test_a_pool_notices_other_arguments_of_a_key_after_the_task_has_ended_and_af
         effects = pool.handle(s.Submit(ANN, n, Recipe(FN), (args,), key="k"))
         found += [effect.differs_from for effect in effects if isinstance(effect, e.AcceptTasks)]
     assert found == [0, task_id(1, 1), 0]
+
+
+def test_a_client_hears_that_a_key_gives_the_result_of_older_code(capsys: pytest.CaptureFixture[str]) -> None:
+    pool = Bench("x")
+    pool.submit(1, fn="edited:f", key="k", origin=CodeOrigin(digest="old"))
+    pool.finish("x", 1)
+    for n, digest in enumerate(["old", "", "new"], 2):
+        group = s.Submit(ANN, n, Recipe("edited:f", origin=CodeOrigin(digest=digest)), (b"x",), key="k")
+        [accepted] = [effect for effect in pool.handle(group) if isinstance(effect, e.AcceptTasks)]
+        assert accepted.older_code == (task_id(1, 1) if digest == "new" else 0)
+    notices.note_other_call(group, accepted.differs_from, accepted.older_code)
+    wait_for(lambda: "before edited:f was edited" in capsys.readouterr().err, "the warning")

@@ -66,7 +66,7 @@ class Engine:
     def __init__(self, dealer: Dealer, base: int) -> None:
         self.dealer, self.tokens = dealer, 0
         self.data_part, self.check_batch = (0, 1), lambda batch: None
-        self.meter = SimpleNamespace(phase="", backwards=0, steps=0)
+        self.meter = SimpleNamespace(phase="", backwards=0, steps=0, epoch=0)
         self.participant = SimpleNamespace(units=LeasedUnits(), rejoins=0, first=FirstRole("learner-0"))
         self.participant.edits = SimpleNamespace(held=None, resume=lambda: None, checksums=dict)
         self.participant.edits.before_replayed_batch = lambda: None
@@ -88,6 +88,7 @@ class Engine:
         )  # fmt: skip
 
     def next_unit(self, dataset: Any, steps: int, epoch: int, *, wait: bool = True) -> tuple[int, int] | None:
+        self.meter.epoch = 0 if epoch is None else epoch + 1
         return self.unit_in_advance(dataset, epoch)
 
     def unit_in_advance(self, dataset: Any, epoch: int) -> tuple[int, int] | None:

@@ -136,7 +136,7 @@ class Client(AsyncExecutor):
         `key`: if an older task of this queue has the same key and has not failed, no new task runs. The Future then
         gets the older task's result, or fails if that task calls another function. The pool keeps the key and the result,
         however large, for a day. It may delete them sooner if the Future is dropped and 10,000 newer tasks or messages end.
-        The client warns if the two calls' arguments differ. It cannot compare those that contain futures or large values.
+        The client warns if the function's file or the arguments differ. It cannot compare futures or large values.
         Cancelling the older task cancels both. Cancelling the newer Future leaves the older task running.
         `delay_s`: how many seconds the task must wait before it may start.
         `timeout_s`: an attempt to run the function fails with TaskFailed after this many seconds; 0: no limit.

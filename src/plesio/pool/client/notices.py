@@ -85,13 +85,18 @@ def _is_ours(frame: FrameType) -> bool:
     return bool(frame.f_globals.get("__name__", "").startswith("plesio."))
 
 
-def note_other_arguments(group: Group, original: int) -> None:
-    """Warn, once for each function, that a task gets the result of a task with the same key and other arguments."""
+def note_other_call(group: Group, original: int, older_code: int) -> None:
+    """Warn, once for each function, that a task gets the result of a task with the same key, but other arguments or code."""
     assert isinstance(group, Submit)
     fn = group.recipe.fn
-    if not fn.startswith("plesio.") and traces.KEYWORD.encode() not in group.args[0]:  # each call has another trace
+    if fn.startswith("plesio."):
+        return
+    if original and traces.KEYWORD.encode() not in group.args[0]:  # each call has another trace
         text = f"the key {group.key!r} belongs to task {name_of(original)}, which calls {fn} with other arguments"
         _say_once(fn, f"{text}; the new call does not run, and gets that task's result; use another key for other arguments")
+    elif older_code:
+        text = f"the key {group.key!r} belongs to task {name_of(older_code)}, which was submitted before {fn} was edited"
+        _say_once(fn, f"{text}; the new call does not run, and gets that task's result; to run the new code, use a new key")
 
 
 def note_stranded(ask: Callable[[str, str, float], int], block_has_failed: bool) -> None:

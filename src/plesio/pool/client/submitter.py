@@ -340,8 +340,8 @@ class TaskSubmitter:
         """
         if (group := self.submissions.answered(message.first, message.count)) is None:
             return
-        if isinstance(message, e.AcceptTasks) and message.differs_from:
-            notices.note_other_arguments(group, message.differs_from)
+        if isinstance(message, e.AcceptTasks) and (message.differs_from or message.older_code):
+            notices.note_other_call(group, message.differs_from, message.older_code)
         ends = isinstance(message, e.DeclineTasks) or is_message(group)
         needed = ends or self._on_durable or self._by_task or self._consumer.messages.submissions
         ids = self.submissions.task_ids(group.first, len(group.args)) if needed else []

@@ -29,6 +29,7 @@ class AcceptTasks(Effect, frozen=True):
     """Tell a client that `count` of its tasks, from number `first` on, are durable. `soon`: send this without delay.
 
     `differs_from`: the id of an earlier task with the same key and other arguments; 0: none.
+    `older_code`: likewise, if that task was submitted with other code.
     """
 
     session: str
@@ -37,6 +38,7 @@ class AcceptTasks(Effect, frozen=True):
     soon: bool = False
     facts: int = 0  # see CONFIRMATIONS
     differs_from: int = 0
+    older_code: int = 0
 
 
 class DeclineTasks(Effect, frozen=True):

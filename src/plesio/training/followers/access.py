@@ -78,7 +78,7 @@ class FollowedRun:
             raise UserError("token= expects the token itself, but got the path of a file; write token_file= instead")
         self.name = name
         self.folder = None if remote else permissions.resolve(Path(name))  # later checks do not see the links on this way
-        self._token = token
+        self._path, self._token = Path(name).absolute(), token
         self._tls = tls
         if tls:
             watch(tls)
@@ -87,6 +87,11 @@ class FollowedRun:
                 f"the run at {name} requires a token; copy the file {TOKEN_FILE} from the run's folder, and name it "
                 "with token_file= or --token-file"
             )
+
+    def is_relinked(self) -> bool:
+        """Return whether the name leads to another run's folder now, because a link such as `runs/latest` was changed."""
+        now = os.path.realpath(self._path) if self.folder is not None else ""
+        return bool(now) and now != os.path.realpath(str(self.folder)) and os.path.exists(f"{now}/run.json")
 
     def identity(self) -> str:
         """Return a secret text that is equal for followers that may share a connection; '' if the folder has no run."""

@@ -38,7 +38,7 @@ from plesio.wire import blocking
 from plesio.wire import token_file as tokens
 
 SAY_S = 5.0  # after waiting this long, a follower prints the reason
-LOOK_S = 1.0  # the least time between two looks at the folder of a finished run
+LOOK_S = 1.0  # the least time between two looks at the run's folder
 RECEIPT_S = 5.0
 FORKED = (
     "this follower belongs to the parent process, and gets no new versions after a fork; call plesio.follow in each "
@@ -98,12 +98,12 @@ class Follower:
     @property
     def replaced(self) -> bool:
         """True if the run's folder now contains another run, which this follower does not follow."""
-        return self._run.identity() not in ("", self._downloader.identity)
+        return self._run.is_relinked() or self._run.identity() not in ("", self._downloader.identity)
 
     @property
     def trouble(self) -> str:
         """Why new versions cannot arrive now, or why the run's result is missing; '' if all is well."""
-        if self._label.final:
+        if self._label.final or self._run.is_relinked():
             return f"{self._run.name} {REPLACED}" if self.replaced else ""
         if self._pid != os.getpid():
             return FORKED
@@ -219,13 +219,13 @@ class Follower:
             raise self._downloader.error
 
     def _warn_if_replaced(self) -> None:
-        """Warn once if the run is finished, and another run has its folder now."""
-        if self._label.final and time.monotonic() >= self._look_s:
+        """Warn once if the run's name belongs to another run now."""
+        if time.monotonic() >= self._look_s:
             self._look_s = time.monotonic() + LOOK_S
             with contextlib.suppress(OSError, UserError):  # a finished follower needs no readable folder
                 if self.replaced:
                     self._look_s = math.inf
-                    _say(f"warning: the models keep the weights of the finished run, but {self.trouble}")
+                    _say(f"warning: the models have the weights of an earlier run, because {self._run.name} {REPLACED}")
 
     def _has_news(self, stream: m.Stream) -> bool:
         self._check()

@@ -6,6 +6,7 @@ A learner that becomes the first one loads only the entries that it has never ch
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import hashlib
 import math
@@ -33,6 +34,7 @@ from plesio.training.tensors.optimizers import to_tensor
 
 SAVE_S = 1.0  # the shortest time between two saves within an epoch
 PAUSE, PAUSE_AT_EPOCH = 50, 5  # the time until the next save, as a multiple of the time that the last save took
+LACKS = "may lack what the script has changed after the last replayed epoch"
 MUTABLE = dict, list, set, Tensor, np.ndarray
 
 
@@ -55,6 +57,8 @@ class KeptObject:
     keys: list[Any] = field(default_factory=list)  # a dict's keys when the script registered it
     saved_s: float = 0.0  # when the last save ended
     took_s: float = 0.0
+    epoch: int = -1  # of the last state that this learner has saved or read; -1: unknown
+    awaited: tuple[int, int] | None = None  # see `_catch_up`: (the epoch in which the replay ended, the file's last mtime)
     warned: frozenset[str] = frozenset()  # the problems that the user knows of
     digests: Any = None  # `_digests` of the state when this learner last loaded it, registered it or stopped being first
     originals: dict[str, Any] = field(default_factory=dict)  # by path: a dict's parts that the script has not replaced
@@ -161,26 +165,37 @@ class KeptState:
         if not (self._script.engine.arrivals.steps or permissions.exists(kept.path)):  # the run has only just begun
             return
         if (saved := self._read(kept, "lacks the changes of the former first learner")) is not None:
-            kept.forget_replaced()
-            own = kept.state()
-            merged = _merged(own, saved[1], kept.digests)
-            if _digests(merged) != _digests(own):
-                _load(kept, merged)
+            _merge_saved(kept, saved[1])
 
     def update(self) -> None:
         """Before a batch or a step that counts: undo the changes of a replay, or save the objects if it is time."""
         self.follow_role()
         if not self._objects or self._script.ignores_steps:
             return
-        due, self.due = self.due, False
+        due, self.due, epoch = self.due, False, self._script.engine.meter.epoch
         for kept in self._objects:
             if due and not self._script.replaying:
                 kept.forget_replaced()  # frees their memory
-            pause_s = PAUSE_AT_EPOCH * kept.took_s if due else max(SAVE_S, PAUSE * kept.took_s)
+            pause_s = PAUSE_AT_EPOCH * kept.took_s if due or kept.epoch != epoch else max(SAVE_S, PAUSE * kept.took_s)
             if self._script.replaying and due:
-                self._restore(kept)
+                is_old = self._restore(kept) is not None and 0 <= kept.epoch < epoch
+                kept.awaited = (epoch, 0) if is_old else None
+            elif kept.awaited is not None and not self._first:
+                self._catch_up(kept, epoch, *kept.awaited)
             elif time.monotonic() - kept.saved_s >= pause_s:
                 self._save(kept)
+
+    def _catch_up(self, kept: KeptObject, epoch: int, awaited: int, seen_ns: int) -> None:
+        """Take the first learner's changes between two epochs, if it had not saved them yet when the replay ended."""
+        with contextlib.suppress(OSError):
+            if epoch == awaited and (written_ns := kept.path.stat().st_mtime_ns) != seen_ns:
+                kept.awaited = awaited, written_ns
+                if (saved := self._read(kept, LACKS)) is not None and kept.epoch == awaited:
+                    _merge_saved(kept, saved[1])
+                    kept.awaited, kept.digests = None, _digests(saved[1])
+        if epoch != awaited:
+            kept.awaited = None
+            _warn_once(kept, LACKS, "the first learner has not saved it on this machine in time")
 
     def before_replayed_batch(self, batches_before: int, batches: int) -> None:
         """Undo the replay's changes in the run's newest epoch, because no batch that counts may follow.
@@ -203,9 +218,9 @@ class KeptState:
                 self._save(kept)
 
     def _encode(self, kept: KeptObject) -> Tensor:
-        steps = self._script.engine.arrivals.steps
+        steps, epoch = self._script.engine.arrivals.steps, self._script.engine.meter.epoch
         try:
-            return to_tensor([steps, type(kept.value).__name__, kept.state(), *kept.originals, kept.keys])
+            return to_tensor([steps, type(kept.value).__name__, kept.state(), *kept.originals, kept.keys, epoch])
         except CannotSend as error:
             why = str(error).replace("value[2]", "state", 1).replace("cannot be sent", "cannot be saved")
             if isinstance(kept.value, dict) and any(hasattr(x, "state_dict") for x in kept.value.values()):
@@ -228,7 +243,7 @@ class KeptState:
             part.replace(kept.path)
         except OSError as error:
             _warn_once(kept, "could not be saved, so a restart would get an older state", error)
-        kept.saved_s = time.monotonic()
+        kept.saved_s, kept.epoch, kept.awaited = time.monotonic(), self._script.engine.meter.epoch, None
         kept.took_s = kept.saved_s - began_s
 
     def _restore(self, kept: KeptObject) -> int | None:
@@ -259,11 +274,21 @@ class KeptState:
                 f"the run has saved a {kind} where the script now registers a {type(kept.value).__name__}; register the "
                 f"objects in the same order as before, or delete {kept.path.parent} to discard all their saved states"
             )
+        kept.epoch = paths.pop() if paths and isinstance(paths[-1], int) else -1
         keys = paths.pop() if paths and isinstance(paths[-1], list) else []  # older files have none
         kept.originals = {path: kept.originals[path] for path in paths if path in kept.originals}
         for key in set(kept.keys).intersection(kept.value if kept.keys else ()).difference(keys):
             state.setdefault(key, kept.value[key])  # the user has added this entry to the script since that save
         return int(steps), state
+
+
+def _merge_saved(kept: KeptObject, saved: Any) -> None:
+    """Load the entries of a saved state that this learner has not changed itself."""
+    kept.forget_replaced()
+    own = kept.state()
+    merged = _merged(own, saved, kept.digests)
+    if _digests(merged) != _digests(own):
+        _load(kept, merged)
 
 
 def _load(kept: KeptObject, state: Any) -> None:
@@ -350,7 +375,7 @@ def _merged(own: Any, saved: Any, digests: Any) -> Any:
     return merged
 
 
-def _warn_once(kept: KeptObject, problem: str, error: Exception) -> None:
+def _warn_once(kept: KeptObject, problem: str, error: Exception | str) -> None:
     if problem not in kept.warned:
         kept.warned |= {problem}
         logs.warn(f"the script's registered {type(kept.value).__name__} {problem} ({error})")
