@@ -259,8 +259,9 @@ def test_a_follower_says_so_if_its_link_leads_to_another_run(start: Start, tmp_p
         assert not weights.replaced
         link.unlink()
         link.symlink_to(tmp_path / "other")
-        assert "now contains another run" in weights.trouble
-        wait_for(lambda: weights.update() or "now contains another run" in capsys.readouterr().err, "the warning")
+        wait_for(lambda: (weights.update(), "now contains another run" in capsys.readouterr().err)[1], "the warning")
+        run.finish()
+        assert list(weights) and "now contains another run" in weights.trouble
 
 
 def test_a_follower_says_so_if_the_result_did_not_arrive(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:

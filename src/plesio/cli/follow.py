@@ -40,6 +40,7 @@ def follow(
     Example: plesio follow trainer:7700 --token-file follow-token --out checkpoints
     """
     from plesio.training.followers import follower, shared
+    from plesio.training.followers.downloader import REPLACED
 
     advice = "free some space, or choose another --out"
     with writing_to(out, advice):
@@ -59,7 +60,7 @@ def follow(
             if once:
                 return
             time.sleep(0.0 if weights.finished else every)
-        if weights.trouble:
+        if weights.trouble and not weights.trouble.endswith(REPLACED):
             raise PlesioError(f"{out / LATEST} is version {weights.version}, and not the run's result")
         say(f"the run is finished; its result is in {out / LATEST}")
 

@@ -80,4 +80,6 @@ def test_a_client_hears_that_a_key_gives_the_result_of_older_code(capsys: pytest
         [accepted] = [effect for effect in pool.handle(group) if isinstance(effect, e.AcceptTasks)]
         assert accepted.older_code == (task_id(1, 1) if digest == "new" else 0)
     notices.note_other_call(group, accepted.differs_from, accepted.older_code)
-    wait_for(lambda: "before edited:f was edited" in capsys.readouterr().err, "the warning")
+    wait_for(lambda: "before the file of edited:f was edited" in capsys.readouterr().err, "the warning")
+    notices.note_other_call(group, task_id(1, 1), task_id(1, 1))
+    wait_for(lambda: "with other arguments" in capsys.readouterr().err, "the second warning")

@@ -72,15 +72,18 @@ def test_a_restarted_learner_continues_with_the_saved_state_and_its_replay_does_
 @pytest.mark.parametrize("saves", [True, False])
 def test_a_replay_that_ends_before_the_first_learners_save_gets_that_epoch_later(saves: bool, capsys: Any) -> None:
     dealer, first_state, state = Dealer(), new_state(), new_state()
+    del first_state["epochs"], state["epochs"]
     (first := started(dealer)).script.kept.register([first_state])
+    first_state["epochs"] = []
     train(first, 2, first_state)  # it saves the second epoch's entry only with its next batch
     (late := started(dealer, base=3, name="learner-1")).script.kept.register([state])
+    epochs = state.setdefault("epochs", [])
     train(late, 2, state)
     for index, _ in enumerate(late.loaders[0]):
         late.train()
         if index == 2 and saves:
             next(iter(first.loaders[0]))
-    assert state["epochs"] == ([0, 1] if saves else [0])
+    assert state["epochs"] is epochs and epochs == ([0, 1] if saves else [0])
     next(iter(late.loaders[0]))
     assert ("may lack what the script has changed" in capsys.readouterr().err) != saves
 

@@ -103,12 +103,12 @@ def test_a_sum_fits_its_integer_count_but_a_pointer_gets_no_mean() -> None:
 
 def test_the_held_out_loss_is_measured_with_the_versions_buffers() -> None:
     replica = learner()
-    replica.evaluate = lambda model: float(model.count)
+    replica.evaluate = lambda model: (model.sum.fill_(7), float(model.count))[1]
     step(replica)
     push = replica.changed_buffers()
     step(replica)
     arrive(replica, push)
-    assert (replica.measure_loss(), values(replica)["count"]) == (1, 2)
+    assert (replica.measure_loss(), values(replica)["count"], values(replica)["sum"]) == (1, 2, [7, 7])
 
 
 def test_float8_and_empty_buffers_keep_their_dtype() -> None:

@@ -95,8 +95,9 @@ def note_other_call(group: Group, original: int, older_code: int) -> None:
         text = f"the key {group.key!r} belongs to task {name_of(original)}, which calls {fn} with other arguments"
         _say_once(fn, f"{text}; the new call does not run, and gets that task's result; use another key for other arguments")
     elif older_code:
-        text = f"the key {group.key!r} belongs to task {name_of(older_code)}, which was submitted before {fn} was edited"
-        _say_once(fn, f"{text}; the new call does not run, and gets that task's result; to run the new code, use a new key")
+        text = f"the key {group.key!r} belongs to task {name_of(older_code)}, from before the file of {fn} was edited"
+        effect = "the new call does not run, and gets that task's result; to run the new code, use a new key"
+        _say_once((fn, "code"), f"{text}; {effect}")
 
 
 def note_stranded(ask: Callable[[str, str, float], int], block_has_failed: bool) -> None:

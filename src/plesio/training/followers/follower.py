@@ -103,7 +103,7 @@ class Follower:
     @property
     def trouble(self) -> str:
         """Why new versions cannot arrive now, or why the run's result is missing; '' if all is well."""
-        if self._label.final or self._run.is_relinked():
+        if self._label.final:
             return f"{self._run.name} {REPLACED}" if self.replaced else ""
         if self._pid != os.getpid():
             return FORKED

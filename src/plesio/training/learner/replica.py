@@ -328,13 +328,14 @@ class Replica:
         local = self._gathered() if self.kind == "local" else None
         if local is not None:
             self._write(self.base)
-        own = buffers.copy(self.buffers) if self.kind in ("local", "served") else {}
-        buffers.write(self.base_buffers if own else {}, self.buffers)
+        own = buffers.copy(buffers.changed(self.buffers, self.base_buffers)) if self.kind in ("local", "served") else {}
+        buffers.write({name: self.base_buffers[name] for name in own}, self.buffers)
         torch.clear_autocast_cache()  # if the script steps inside `autocast`, that block has copies of other weights
         with in_eval_mode(self.models), torch.no_grad():
             loss = self.evaluate(*self.models)
         torch.clear_autocast_cache()
-        buffers.write(own, self.buffers)
+        written = buffers.changed(self.buffers, {name: self.base_buffers[name] for name in own})  # by `evaluate` itself
+        buffers.write({name: x for name, x in own.items() if name not in written}, self.buffers)
         if local is not None:
             self._write(local)
         try:

@@ -284,8 +284,9 @@ class KeptState:
 
 def _merge_saved(kept: KeptObject, saved: Any) -> None:
     """Load the entries of a saved state that this learner has not changed itself."""
+    loaded = kept.loaded
     kept.forget_replaced()
-    own = kept.state()
+    own, kept.loaded = kept.state(), loaded  # the script may have other names for the parts that it got from a restore
     merged = _merged(own, saved, kept.digests)
     if _digests(merged) != _digests(own):
         _load(kept, merged)
