@@ -38,7 +38,7 @@ def test_the_ranges_with_kills_come_from_the_same_runs() -> None:
     loss = percent_range([run["killed"]["loss_of_twin"] - 1 for run in runs])
     assert len(runs) == 23
     own, peer = (100 * median(run[name]["tokens_of_twin"] for run in runs) for name in ("killed", "ddp"))
-    assert f"In 23 earlier runs, the medians were {own:.0f} % and {peer:.0f} %" in README
+    assert f"partly with other settings, they kept {own:.0f} % and {peer:.0f} % of the tokens" in README
     assert f"In our first 23 runs, plesio kept {speed} of its tokens, and its loss was {loss} higher" in MEASUREMENTS
     assert f"DDP with restarts kept {percent_range([run['ddp']['tokens_of_twin'] for run in runs])}" in MEASUREMENTS
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
