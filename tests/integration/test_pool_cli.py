@@ -612,6 +612,7 @@ def test_messages_are_put_and_taken_and_the_log_shows_tasks_and_times(
         def log(*words: str, code: int = 0) -> str:
             return str(typed_in(tmp_path, "log", pool, *words, code=code))
 
+        assert "does not exist" in queue("peek", code=2)
         queue("put", "1", "two")
         monkeypatch.setattr(sys, "stdin", io.StringIO("three\n[4]\n"))
         queue("put")

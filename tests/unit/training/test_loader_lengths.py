@@ -354,3 +354,9 @@ def test_a_replaced_loaders_sampler_counts_from_its_own_first_epoch_and_strong_g
         lengths.append(len(list(trained(learner))))
     assert lengths == [1, 2, 3, 4, 5, 6]
     assert capsys.readouterr().err.count("Begin with a larger epoch") == 1
+
+
+def test_a_script_with_relative_imports_is_told_to_run_as_a_module(tmp_path: Path) -> None:
+    message = "attempted relative import with no known parent package"
+    (tmp_path / "log.error").write_text(json.dumps({"type": "ImportError", "message": message, "file": "a.py", "line": 1}))
+    assert "plesio run -m PACKAGE.MODULE" in str(recorded_error("learner-0", True, tmp_path / "log"))

@@ -78,7 +78,8 @@ class FollowedRun:
             raise UserError("token= expects the token itself, but got the path of a file; write token_file= instead")
         self.name = name
         self.folder = None if remote else permissions.resolve(Path(name))  # later checks do not see the links on this way
-        self._path, self._token = Path(name).absolute(), token
+        self.link = Path(name).absolute() if not remote and Path(os.path.abspath(name)) != self.folder else None
+        self._token = token
         self._tls = tls
         if tls:
             watch(tls)
@@ -90,7 +91,7 @@ class FollowedRun:
 
     def is_relinked(self) -> bool:
         """Return whether the name leads to another run's folder now, because a link such as `runs/latest` was changed."""
-        now = os.path.realpath(self._path) if self.folder is not None else ""
+        now = os.path.realpath(self.link) if self.link is not None else ""
         return bool(now) and now != os.path.realpath(str(self.folder)) and os.path.exists(f"{now}/run.json")
 
     def identity(self) -> str:

@@ -219,8 +219,8 @@ class Follower:
             raise self._downloader.error
 
     def _warn_if_replaced(self) -> None:
-        """Warn once if the run's name belongs to another run now."""
-        if time.monotonic() >= self._look_s:
+        """Warn once if the run's name belongs to another run now. A live run's downloader notices a replaced folder."""
+        if (self._label.final or self._run.link) and time.monotonic() >= self._look_s:
             self._look_s = time.monotonic() + LOOK_S
             with contextlib.suppress(OSError, UserError):  # a finished follower needs no readable folder
                 if self.replaced:
