@@ -51,7 +51,7 @@ class Viewer:
         self.seen = False  # whether a Status has arrived
         self._over = asyncio.Event()  # set when `stop` is called or the run is over
         self._coordinators = CoordinatorList((target.host, target.port), target.token, target.tls)
-        self._ending = False
+        self._ending = self._told_lost = False  # `_told_lost`: whether the user knows that the connection is lost
         self._began_s = 0.0
 
     def stop(self) -> None:
@@ -78,8 +78,9 @@ class Viewer:
     def _on_lost(self) -> None:
         if self._ending:
             self._over.set()
-        elif not self._over.is_set():
-            self.say(f"{self.target.host}:{self.target.port} closed the connection; trying again until Ctrl-C")
+        elif not (self._over.is_set() or self._told_lost):
+            self._told_lost, hint = True, "" if self.seen else ". If this is a pool, use `plesio tasks workers` instead"
+            self.say(f"{self.target.host}:{self.target.port} closed the connection; trying again until Ctrl-C{hint}")
 
     def _on_failed(self, error: Exception) -> None:
         if not self.seen and time.monotonic() - self._began_s > REACH_S:
@@ -89,7 +90,7 @@ class Viewer:
         message = m.decode("from", body)
         if isinstance(message, m.Status):
             if not self._over.is_set():
-                self.seen = True
+                self.seen, self._told_lost = True, False
                 self.show(message)
             if message.finished:
                 self._over.set()

@@ -10,9 +10,10 @@ from plesio.pool.core import failures
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.options import MAX_PRIORITY, task_id
 from plesio.pool.core.preemption import ASK_AGAIN_S, MIN_RUN_S, MIN_WAIT_S
+from plesio.pool.core.resources import explain_unmet
 from plesio.pool.core.transaction import Policies
 from plesio.pool.policies.fifo import Fifo
-from tests.pool_by_hand import Bench, results, runs
+from tests.pool_by_hand import ANN, Bench, results, runs
 
 LONG = {"fn": "m:learner", "yields_s": 30.0}
 
@@ -41,6 +42,19 @@ def test_a_long_task_leaves_for_one_of_a_higher_priority_and_resumes_later() -> 
     assert runs(bench.fail(slot, n, failures.CANCELLED)) == {slot: [3]}
     assert bench.task(n).state is TaskState.READY and not bench.task(n).failures
     assert runs(bench.finish(slot, 3)) == {slot: [n]}
+
+
+def test_a_long_task_leaves_although_its_slot_has_not_reconnected_after_a_restart() -> None:
+    bench, effects = Bench(), []
+    bench.slot_up("s0", gpu=1)
+    bench.submit(1, **LONG, requires=(("gpu", 1.0),))
+    bench.restart()
+    bench.handle(s.ClientUp(ANN))
+    bench.submit(2, priority=1, requires=(("gpu", 1.0),))
+    for _ in range(7):
+        effects += bench.handle(s.NodeUp("node of s0", (("s0", "1"),), (task_id(1, 1),))) + bench.wait(1.0)
+    assert stops(effects) == [("s0", 1, 30.0)]
+    assert not explain_unmet(bench.state.volatile, (("gpu", 1.0),))
 
 
 @pytest.mark.parametrize("priority", [0, -1])

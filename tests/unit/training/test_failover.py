@@ -35,6 +35,7 @@ from plesio.training.reports.files import append, replace
 from plesio.training.strategies.presets import Sync
 from plesio.training.strategies.schedule import Schedule
 from plesio.training.synchronizer import snapshots
+from plesio.training.viewer import Viewer
 from tests.unit.training.test_core_defences import A, B, Pair
 
 
@@ -177,3 +178,11 @@ def test_a_deleted_lease_file_is_explained(tmp_path: Path) -> None:
 def test_a_leader_that_ends_its_standbys_too_advises_to_resume(stops_run: bool, command: str, tmp_path: Path) -> None:
     leader = mock.Mock(FailoverSupervisor, standbys=[("b", 1)], _stops_run=stops_run, run_dir=tmp_path, plan=mock.Mock())
     assert command in FailoverSupervisor.how_to_continue(leader)
+
+
+def test_a_viewer_says_only_once_that_a_pool_keeps_closing_its_connection() -> None:
+    said: list[str] = []
+    viewer = Viewer(mock.Mock(host="a", port=1, tls=None), print, said.append)
+    for _ in range(3):
+        viewer._on_lost()
+    assert len(said) == 1 and "plesio tasks workers" in said[0]

@@ -23,10 +23,10 @@ WORK_PER_SLOT_S = 1.0  # the pool frees one slot for each WORK_PER_SLOT_S second
 
 def ask_to_yield(tx: PoolTransaction) -> None:
     """Ask running tasks to leave the slots that more urgent tasks need. Ask the least urgent running tasks first."""
-    slots, asked = tx.volatile.slots, tx.volatile.yield_requests
+    slots, asked = tx.volatile.absent | tx.volatile.slots, tx.volatile.yield_requests  # nodes can reach absent slots
     for name in [name for name, (id, _) in asked.items() if name not in slots or id not in slots[name].tasks]:
         del asked[name]
-    yielding = _yielding_tasks(tx)
+    yielding = _yielding_tasks(tx, slots)
     queues = [ready for ready in tx.tasks.ready_queues.values() if ready.for_slots and may_start(tx, ready)]
     for ready in sorted(queues, key=lambda ready: rank(tx, ready)):
         head = ready.head()
@@ -50,15 +50,15 @@ def _with_resources(tx: PoolTransaction, yielding: dict[str, TaskRecord], urgent
     tags, found = resources.counted(urgent.recipe).keys(), []
     for name, task in yielding.items():
         use = now if tags.isdisjoint(resources.counted(task.recipe)) else later
-        if resources.room(use, tx.volatile.slots[name], urgent.recipe) >= 1:
+        if resources.room(use, tx.volatile.slots.get(name) or tx.volatile.absent[name], urgent.recipe) >= 1:
             found.append(name)
     return found
 
 
-def _yielding_tasks(tx: PoolTransaction) -> dict[str, TaskRecord]:
+def _yielding_tasks(tx: PoolTransaction, slots: dict[str, SlotSchedule]) -> dict[str, TaskRecord]:
     """Return, by slot, the running tasks that can leave their slots for other tasks."""
     found = {}
-    for name, slot in tx.volatile.slots.items():
+    for name, slot in slots.items():
         task = tx.tasks.leases.get(name, {}).get(next(iter(slot.tasks), 0))
         if task is not None and task.recipe.yields_s > 0 and not slot.leaving:
             found[name] = task

@@ -70,7 +70,8 @@ def explain_overuse(tx: PoolTransaction) -> Iterator[tuple[TaskRecord, str]]:
 def explain_unmet(volatile: VolatilePool, requires: tuple[tuple[str, float], ...]) -> str:
     """Return a message if no connected worker can meet these requirements, otherwise ''."""
     tags = [f"{tag}={amount:g}" for tag, amount in requires if not tag.startswith(RESERVED)]
-    nodes = {slot.node for slot in volatile.slots.values() if slot.offers(requires)} if tags or volatile.silent_nodes else ()
+    slots = (*volatile.slots.values(), *volatile.absent.values()) if tags or volatile.silent_nodes else ()
+    nodes = {slot.node for slot in slots if slot.offers(requires)}
     if nodes and volatile.silent_nodes.issuperset(nodes):
         return f"the `plesio worker` of {min(nodes)} is stopped or hangs, or its link is down; check that machine"
     if nodes or not tags:
