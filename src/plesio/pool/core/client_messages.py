@@ -102,7 +102,7 @@ class ClientMessages:
     def defer(self, settlement: SettleMessages) -> bool:
         """Hold back a new acknowledgement if it must wait. Return True if it is held back. A requeue never waits.
 
-        It waits until the pool has answered all that this client submitted between receiving and acknowledging the messages.
+        The ack waits for the pool's answers to all that this client submitted since it received the messages.
         """
         if settlement.ok and self._positions:
             since = min((self._unsettled.get(id, self._submitted) for id in settlement.ids), default=self._submitted)

@@ -296,7 +296,8 @@ def _submit_alias(tx: PoolTransaction, client: ClientRecord, stimulus: s.Submit)
     tx.emit(f.TasksSubmitted(client.number, stimulus.first, recipe, (b"",), tx.now_s, 0.0, "", (original,)))
     old, new = tx.tasks.records[original].checksum, checksum_of(stimulus.args[0], stimulus.needs)
     codes = {tx.tasks.records[original].recipe.origin.digest, stimulus.recipe.origin.digest} - {""}
-    differs_from, older_code = original if old and new and old != new else 0, original if len(codes) > 1 else 0
+    differs_from = original if old and new and old != new else 0
+    older_code = original if len(codes) > 1 else 0
     tx.order(e.AcceptTasks(client.session, stimulus.first, 1, differs_from=differs_from, older_code=older_code))
     alias = tx.tasks.records[task_id(client.number, stimulus.first)]
     if alias.state is TaskState.READY:  # the task that it needs, the original, is done: copy its result now

@@ -186,7 +186,7 @@ class KeptState:
                 self._save(kept)
 
     def _catch_up(self, kept: KeptObject, epoch: int, awaited: int, seen_ns: int) -> None:
-        """Take the first learner's changes between two epochs, if it had not saved them yet when the replay ended."""
+        """Load the first learner's save of the epoch `awaited`. That save did not exist yet when the replay ended."""
         with contextlib.suppress(OSError):
             if epoch == awaited and (written_ns := kept.path.stat().st_mtime_ns) != seen_ns:
                 kept.awaited = awaited, written_ns

@@ -1,6 +1,6 @@
 """Keeps a learner's newest changes of its buffers when a version arrives. See docs/decisions/0005-buffers.md.
 
-A learner trains on while its push travels. If the version replaced the buffers, a moving average would lose these steps.
+A learner trains on until its push is merged. If the version replaced the buffers, a moving average would lose these steps.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from plesio.training.tensors import buffers
 def combined(own: Mapping[str, Tensor], before: Mapping[str, Tensor], new: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return a version's buffers `new`, with as much as possible of the learner's change from `before` to `own`.
 
-    Each module gets a weighted mean of `own` and `new`, with one weight for all its buffers. So whatever holds in both
-    stays true: a covariance is positive definite, a sum fits its count, and a flag that both have set is not doubled.
+    Each module gets a weighted mean of `own` and `new`, with one weight for all its buffers. So a covariance stays
+    positive definite, a sum fits its count, and a flag that is set in both is not doubled.
     """
     found, changed = dict(new), buffers.changed(own, {name: before[name] for name in own})
     shares: defaultdict[str, list[float]] = defaultdict(list)
