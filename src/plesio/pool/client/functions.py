@@ -20,7 +20,7 @@ from plesio.pool.client import notices, reloads
 from plesio.pool.client.arguments import refuse_task_option
 from plesio.pool.core.options import BACKOFF_S, DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe, check_type
 from plesio.pool.exceptions import class_names
-from plesio.pool.worker import command_line, modules, sources
+from plesio.pool.worker import command_line, context, modules, program_globals, sources
 
 ExceptionClasses = type[BaseException] | tuple[type[BaseException], ...]
 
@@ -172,8 +172,11 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
     if not file.endswith(".py") or modules.is_installed(file):
         return f"{name}:{path}", "", b""
     reloads.watch()
+    statements = _statements(sources.read(module, file))
     if module == "__main__" or hasattr(function, "__wrapped__"):
-        _check_definition(function, path, sources.read(module, file))
+        _check_definition(function, path, statements)
+    if not context.in_slot() and (variable := program_globals.changed_variable(statements, path, vars(sys.modules[module]))):
+        notices.say(program_globals.CHANGED.format(variable, path))
     return f"{name}:{path}", modules.digest_of(sys.modules[module]), modules.helpers_of(sys.modules[module])
 
 
@@ -181,14 +184,17 @@ modules.on_unload.append(_identify.cache_clear)
 reloads.on_reload(_identify, _identify.cache_clear)
 
 
-def _check_definition(function: Any, name: str, source: bytes) -> None:
-    """Refuse a function that is defined under the main guard. Warn of a wrapper that an import would not create."""
+@functools.lru_cache(maxsize=1)
+def _statements(source: bytes) -> list[ast.stmt]:
     try:
-        statements = ast.parse(source).body
+        return ast.parse(source).body
     except (SyntaxError, ValueError):  # the file was edited, which the worker reports
-        return
-    guards = [x for x in statements if isinstance(x, ast.If) and ast.unparse(x.test) == "__name__ == '__main__'"]
-    guarded = {node for guard in guards for x in guard.body for node in ast.walk(x)}
+        return []
+
+
+def _check_definition(function: Any, name: str, statements: list[ast.stmt]) -> None:
+    """Refuse a function that is defined under the main guard. Warn of a wrapper that an import would not create."""
+    guarded = {node for guard in program_globals.main_guards(statements) for x in guard.body for node in ast.walk(x)}
     nodes = [node for x in statements for node in ast.walk(x)]
     definitions = [x for x in nodes if isinstance(x, ast.FunctionDef | ast.AsyncFunctionDef) and x.name == name]
     assignments = {x for x in nodes if isinstance(x, ast.Assign) and name in map(ast.unparse, x.targets)}

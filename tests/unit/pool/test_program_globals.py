@@ -1,0 +1,62 @@
+"""A worker lacks what a program does to its global variables after the import. The client finds the usual cases."""
+
+from __future__ import annotations
+
+import ast
+from typing import Any
+
+import pytest
+
+from plesio.pool.worker.program_globals import changed_variable
+
+MAIN = '\nif __name__ == "__main__":\n    '
+
+
+def found(source: str, name: str = "__main__", then: str = "") -> str:
+    """Run a file as the module `name`, and then the code `then`. Return the changed variable that `task` reads."""
+    values: dict[str, Any] = {"__name__": name}
+    exec(source + "\n" + then, values)
+    return changed_variable(ast.parse(source).body, "task", values)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "X = 1\ndef task(): return X" + MAIN + "X = 2",
+        "X = float('1')\ndef helper(): return X\ndef task(): return helper()" + MAIN + "for X in (2, 3): pass",
+        "X = {'a': 1}\ndef task(): return X['a']" + MAIN + "X['a'] = 2",
+        "X = {'a': 1}\ndef task(key): return X.get(key)" + MAIN + "X.update(b=2)",
+        "X = []\ndef task(y): return [x for x in X if x == y]\ndef main(): X.append(1)" + MAIN + "main()",
+        "X = set()\ndef task(y): return y in X\ndef main():\n    global X\n    X = {1}" + MAIN + "main()",
+        "class X: limit = 1\ndef task(): return X.limit" + MAIN + "X.limit = 2",
+        "X = 1\nclass task:\n    def batch(self, records): return [X for _ in records]" + MAIN + "X = 2",
+    ],
+)
+def test_a_scripts_change_is_found(source: str) -> None:
+    assert found(source) == "X"
+
+
+def test_a_change_by_another_module_is_found_if_the_first_value_is_a_constant() -> None:
+    source = "X: float = 0.5\ndef configure(x):\n    global X\n    X = x\ndef task(): return X"
+    assert found(source, "tasks") == ""
+    assert found(source, "tasks", then="configure(0.9)") == found(source, "tasks", then="X = None") == "X"
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "X = 1\ndef task(X): return X" + MAIN + "X = 2",
+        "X = 1\ndef task(x=X): return x" + MAIN + "X = 2",
+        "X = [1]\ndef task(): return X" + MAIN + "[X for X in (1, 2)]",
+        "X = {'a': 1}\ndef task(): return X['a'], X.get('c')" + MAIN + "X['b'] = 2",
+        "X = None\ndef task():\n    global X\n    X = X or 5\n    return X" + MAIN + "task()",
+        "X = None\ndef load():\n    global X\n    X = 5\nload()\ndef task(): return X" + MAIN + "pass",
+        "X = []\ndef fill(): X.append(1)\ndef task(): return X" + MAIN + "submitted = fill",
+        "X = {}\ndef add(f):\n    X[f.__name__] = f\n    return f\n@add\ndef task(): return X" + MAIN + "add(len)",
+        "import sys\nsys.path[:] = sys.path\ndef task(): return sys.path" + MAIN + "sys.path.extend(())",
+        "X = 1\nexec('X = 2')\ndef task(): return X",
+        "X = 1\nif X: X = 2\ndef task(): return X",
+    ],
+)
+def test_nothing_is_found_if_the_task_needs_no_change(source: str) -> None:
+    assert found(source) == ""
