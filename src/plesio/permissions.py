@@ -159,7 +159,11 @@ def _say_once(text: str) -> None:
 
 
 def import_from(folder: str) -> None:
-    """Search this folder first for modules. From now on, importing another user's file from a public folder is refused."""
+    """Put this folder first in `sys.path`, and check all later imports.
+
+    An import raises UserError if another user has created a part of the file's path in a folder that all users can write to.
+    `_FolderGuard` lists the exceptions.
+    """
     _FolderGuard("" if is_public(folder) else _refusal(Path(folder))).install()
     sys.path.insert(0, folder)
 

@@ -163,7 +163,7 @@ def get(
     """Take messages out of a queue and print each as a line of JSON.
 
     The queue deletes a message after it is printed, so an interruption loses no message.
-    A pipe into `head` drops printed messages, so limit their number with -n instead.
+    Do not pipe the output into `head`: the queue also deletes messages that `head` does not show. Use -n instead.
     Exits with code 1 if the queue is empty.
     """
     from plesio.cli.submit import plain

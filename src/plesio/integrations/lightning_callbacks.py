@@ -93,10 +93,12 @@ def ignore_checkpoint(connector: Any, may_ignore: Callable[[Any], bool]) -> None
 
 
 def keep_rates(trainer: Any, then: Callable[[], object]) -> None:
-    """Undo the learning rates that the script sets in this batch. A warm-up would otherwise remain at its first step.
+    """Undo the script's changes to the learning rates in this batch. Used for a learner that has joined late.
 
-    This happens before Lightning steps the schedulers, and `then` is called next. If the script steps a scheduler itself
-    in this batch, or could with manual optimization, that scheduler's groups are left alone.
+    That learner's step counter is still at the start, so a warm-up in the script would set the rate of the first step.
+    After the batch, plesio restores the rates, and calls `then`. Only after that does Lightning step the schedulers.
+    plesio skips an optimizer if the script has stepped its scheduler in this batch. With manual optimization, plesio
+    skips every parameter group that has a scheduler.
     """
     loop, automatic = trainer.fit_loop.epoch_loop, trainer.lightning_module.automatic_optimization
     groups = [(o, x) for o in trainer.optimizers for x in o.param_groups if automatic or "initial_lr" not in x]

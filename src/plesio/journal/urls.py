@@ -73,8 +73,9 @@ def check_verified(url: str) -> None:
         for host in (x for x in unbracketed if x.startswith(("/", "@"))):
             if host[0] == "@" or permissions.is_public(next(str(x) for x in Path(host, "x").parents if os.path.exists(x))):
                 raise UserError(
-                    f"every user of this machine could create the database's socket in {host}, and sslmode does not apply "
-                    "to sockets; add requirepeer=postgres, with the server's system user, to the URL of --store"
+                    f"any user of this machine could create a socket in {host} and pose as the database; sslmode does not "
+                    "protect Unix sockets; add requirepeer=USER to the URL of --store, where USER is the system user "
+                    "that runs the database server (usually postgres)"
                 )
 
 

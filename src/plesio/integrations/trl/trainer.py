@@ -88,7 +88,7 @@ class PoolGRPOTrainer(AsyncGRPOTrainer):
         args = self.args
         args.token_budget = args.token_budget or getattr(self.model.config, "max_position_embeddings", None)
         if not args.token_budget:
-            raise UserError("the model's config names no longest sequence; set token_budget in AsyncGRPOConfig")
+            raise UserError("the model's config has no max_position_embeddings; set token_budget in AsyncGRPOConfig")
         batches = args.gradient_accumulation_steps * args.weight_sync_steps
         admission = RolloutAdmission(args.token_budget, batches, args.max_staleness)
         limits = [args.max_completion_length] * args.num_generations

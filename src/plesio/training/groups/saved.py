@@ -79,7 +79,11 @@ class SavedFragments:
         return state_parts(layout, flats.pop("param"), others | flats)
 
     def whole(self, name: str, kind: str = "param") -> Tensor:
-        """Return a whole parameter or buffer. `kind`: 'param', or 'momentum' or 'shadow' of the outer optimizer."""
+        """Join the pieces of a parameter or buffer from all fragments, and return the whole tensor.
+
+        For a parameter, `kind` chooses the tensor. 'param': its values. 'momentum': its momentum in the outer optimizer.
+        'shadow': its values as the learners have decoded them. For a buffer, `kind` has no effect.
+        """
 
         def read(file: TensorFile, layout: Layout) -> Tensor:
             if name not in layout.names:

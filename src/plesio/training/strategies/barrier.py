@@ -49,9 +49,10 @@ class Quorum(msgspec.Struct, frozen=True, tag="quorum"):
     """Close a round when enough learners have pushed, and a grace period is over.
 
     At least k learners must have pushed, and all pushes together must contain 55 % or more of the expected tokens.
-    `k`: 0 means half of the expected learners, rounded up. The grace period is
-    `gamma * (overlap * the time of a step - the time of a merge)`, and at least 0. If learners must wait for their merges,
-    the wait for the quorum counts as time of the merge. This `overlap` is independent of `Strategy.overlap`.
+    `k`: 0 means half of the expected learners, rounded up. The round then waits for the other learners during a grace
+    period. It lasts `gamma * (overlap * the time of a step - the time of a merge)`, and at least 0.
+    Unless `Strategy.overlap` is None, the time of a merge also includes the time from the round's first push to its quorum.
+    The `overlap` in the formula is a field of `Quorum`. It is independent of `Strategy.overlap`.
     """
 
     k: int = 0

@@ -63,12 +63,14 @@ class Strategy(msgspec.Struct, frozen=True, kw_only=True):
         makes the synchronizer a parameter server; with other values, every learner's optimizer applies the mean gradient.
     `outer`: the optimizer that applies the merged delta.
     `overlap`: how many steps a learner may take until its push is merged (tau in papers); None: no limit.
-    `mix`: when a new version arrives, a learner keeps this share of its model's difference from it (alpha in papers).
-    `self_paced`: whether `every` is only the smallest number. Each learner then takes as many steps as its link needs.
+    `mix`: a learner's model differs from each new version. The learner keeps this share of the difference (alpha in papers).
+    `self_paced`: if true, `every` is only a minimum. A learner with a slow link then takes more steps between its pushes.
     `dynamic`: whether a slower learner takes fewer steps, so that all learners push equally often.
     `regional_every`: steps between two exchanges of the learners of one region; 0: none.
-    `elasticity`: with 'params', the share of their mean distance by which all learners together move the run's model.
-    `compensation`: for a parameter server, how strongly it corrects a gradient for the steps that it has missed.
+    `elasticity`: only for 'params'. When each learner has pushed once, the run's model has moved towards the mean of the
+        learners' models. It has moved by about this share of the distance. One push moves it by at most half.
+    `compensation`: a parameter server may take steps while a learner computes a gradient. The gradient has then missed
+        these steps. This number says how strongly the server corrects such a gradient.
     `scaling`: a gradient that has missed t steps gets the learning rate lr ('none'), lr / t ('inverse') or
         lr / sqrt(1 + t) ('sqrt').
     `codec`: the codec for pushes, unless the user names one.

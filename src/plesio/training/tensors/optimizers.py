@@ -1,7 +1,7 @@
 """The settings and states of optimizers, as learners and the synchronizer exchange them.
 
-With some strategies, each learner takes the optimizer's step on the mean gradient: a `MeanStep` has the settings. With
-others, the synchronizer takes the steps; see served.py.
+In a synchronous round, each learner takes the optimizer's step on the mean gradient. A `MeanStep` holds the settings
+for that step. With a parameter server, the synchronizer takes the steps instead; see served.py.
 """
 
 from __future__ import annotations
