@@ -229,6 +229,19 @@ def test_records_of_similar_length_share_a_batch() -> None:
     assert [record.tokens for record in next_batch(waiting, 0.0, 2048, 64)] == [9, 10, 12]
 
 
+def test_a_request_without_a_stream_outlives_its_version_while_all_replicas_are_full() -> None:
+    world = Replicas("x")
+    world.submit(0)
+    world.step("x")
+    world.router.on_lost("x")
+    for id in range(1, r.MAX_REQUESTS + 1):
+        world.submit(id, priority=1)
+    world.start("x", "b")
+    world.router.tick(r.VERSION_S + 1)
+    world.finish()
+    assert world.text(0) == b"b0b1b2b3"
+
+
 def test_a_stream_avoids_a_replica_that_waits_to_switch_its_version() -> None:
     pool = Replicas("x", "y")
     pool.router.on_status("x", ("a",), True)

@@ -71,12 +71,21 @@ def check_verified(url: str) -> None:
             )
         unbracketed = (re.sub(r"^\[(.*)\]$", r"\1", re.sub(r":\d*$", "", x)) for x in hosts.split(","))
         for host in (x for x in unbracketed if x.startswith(("/", "@"))):
-            if host[0] == "@" or permissions.is_public(next(str(x) for x in Path(host, "x").parents if os.path.exists(x))):
+            if host[0] == "@" or _could_be_planted(Path(host)):
                 raise UserError(
                     f"any user of this machine could create a socket in {host} and pose as the database; sslmode does not "
                     "protect Unix sockets; add requirepeer=USER to the URL of --store, where USER is the system user "
                     "that runs the database server (usually postgres)"
                 )
+
+
+def _could_be_planted(folder: Path) -> bool:
+    """Return whether any user can create a socket in this folder, or another user has created the folder in a public one."""
+    try:
+        permissions.check_way(folder)
+    except UserError:
+        return True
+    return permissions.is_public(next(str(x) for x in (folder / "x").parents if os.path.exists(x)))
 
 
 def warn_of_visible_password(url: str, say: Callable[[str], None]) -> None:

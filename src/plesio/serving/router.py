@@ -169,7 +169,9 @@ class RequestRouter:
             routed.wants_new_s -= elapsed_s
             gone = self.replicas and not self._with_version(routed)
             routed.waited_s = routed.waited_s + elapsed_s if gone else 0.0
-            if routed.waited_s > VERSION_S:
+            if gone and not routed.request.stream:  # its client has seen nothing, so any version can begin it again
+                self._discard_output(routed)
+            elif routed.waited_s > VERSION_S:
                 why = (
                     f"this stream's replica is lost, and no other has version {routed.version}; send the request again"
                 )

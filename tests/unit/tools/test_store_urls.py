@@ -1,5 +1,6 @@
 """A mistyped URL of a database is refused before a message can show its password. With --tls, so is an unsafe one."""
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from unittest import mock
@@ -95,6 +96,17 @@ def test_the_name_of_an_option_is_not_decoded_twice(option: str) -> None:
 def test_with_tls_a_socket_that_another_user_could_create_is_refused(host: str, tmp_path: Path) -> None:
     tmp_path.chmod(0o1777)
     url = f"postgresql:///x?sslmode=verify-full&host={host.replace('PUBLIC', str(tmp_path))}"
+    with pytest.raises(UserError, match="requirepeer"):
+        check_verified(url)
+    check_verified(f"{url}&requirepeer=postgres")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder away")
+def test_a_socket_is_refused_if_another_user_has_created_its_folder_in_a_public_one(tmp_path: Path) -> None:
+    tmp_path.chmod(0o1777)
+    (planted := tmp_path / "sockets").mkdir(0o755)
+    check_verified(url := f"postgresql:///x?host={planted}")
+    os.chown(planted, 60001, 60001)
     with pytest.raises(UserError, match="requirepeer"):
         check_verified(url)
     check_verified(f"{url}&requirepeer=postgres")

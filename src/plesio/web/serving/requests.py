@@ -75,7 +75,7 @@ class ChatMessage(msgspec.Struct):
 
 
 class ChatBody(GenerationBody, kw_only=True):
-    messages: Annotated[list[ChatMessage], Meta(min_length=1)]
+    messages: Annotated[list[ChatMessage], Meta(min_length=1, max_length=16_384)]  # a template takes long for more
     max_completion_tokens: TokenCount | None = None
 
     def __post_init__(self) -> None:
