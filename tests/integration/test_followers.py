@@ -248,7 +248,10 @@ def test_a_follower_says_so_if_another_run_has_the_finished_runs_folder(start: S
         wait_for(lambda: weights.update() or "now contains another run" in capsys.readouterr().err, "the warning")
 
 
-def test_a_follower_says_so_if_its_link_leads_to_another_run(start: Start, tmp_path: Path, capsys: Any) -> None:
+@pytest.mark.parametrize("finishes", [True, False])
+def test_a_follower_says_so_if_its_link_leads_to_another_run(
+    start: Start, tmp_path: Path, capsys: Any, finishes: bool
+) -> None:
     run, link = start(zeros()), tmp_path / "latest"
     (tmp_path / "other").mkdir()
     for folder in tmp_path, tmp_path / "other":
@@ -260,8 +263,12 @@ def test_a_follower_says_so_if_its_link_leads_to_another_run(start: Start, tmp_p
         link.unlink()
         link.symlink_to(tmp_path / "other")
         wait_for(lambda: (weights.update(), "now contains another run" in capsys.readouterr().err)[1], "the warning")
-        run.finish()
-        assert list(weights) and "now contains another run" in weights.trouble
+        if finishes:
+            run.finish()
+            assert list(weights)
+        else:
+            run.stop()
+        wait_for(lambda: "now contains another run" in weights.trouble, "the follower names the link")
 
 
 def test_a_follower_says_so_if_the_result_did_not_arrive(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:

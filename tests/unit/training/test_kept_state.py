@@ -17,6 +17,7 @@ import plesio
 from plesio.errors import UserError
 from plesio.training.core.effects import SetFirst
 from plesio.training.learner.first import FirstRole
+from plesio.training.prepared.kept import _written_into
 from tests.unit.training.test_prepared_loader import Dealer, Learner
 from tests.unit.training.test_prepared_surprises import loader_of
 
@@ -273,6 +274,12 @@ def test_other_names_of_a_dicts_entries_get_the_saved_values_unless_the_script_h
             train(learner, 2, state, ema)
             next(iter(learner.loaders[0]))
     assert (ema.bias.item(), epochs, state["center"].item(), constant.item()) == (20, [0, 1], 1, 0)
+
+
+@pytest.mark.parametrize("make", [torch.tensor, np.array])
+def test_a_saved_float_is_not_rounded_to_the_integer_with_which_the_script_begins(make: Any) -> None:
+    assert _written_into({"/best": make(10**9)}, "/best", make(0.75)) == 0.75
+    assert _written_into({"/best": (own := make(1.0))}, "/best", make(2)) is own and own == 2
 
 
 def test_tensors_in_a_tuple_get_the_saved_values_in_place() -> None:

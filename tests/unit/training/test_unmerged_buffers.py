@@ -101,14 +101,16 @@ def test_a_sum_fits_its_integer_count_but_a_pointer_gets_no_mean() -> None:
         assert (round(float(found["m.sum"]) / 5), int(found["m.count"]), int(found["m.ptr"])) == (90, 90, 130)
 
 
-def test_the_held_out_loss_is_measured_with_the_versions_buffers() -> None:
+def test_the_held_out_loss_is_measured_with_the_versions_buffers_and_changes_none() -> None:
     replica = learner()
     replica.evaluate = lambda model: (model.sum.fill_(7), float(model.count))[1]
     step(replica)
     push = replica.changed_buffers()
     step(replica)
     arrive(replica, push)
-    assert (replica.measure_loss(), values(replica)["count"], values(replica)["sum"]) == (1, 2, [7, 7])
+    before = values(replica)
+    assert (replica.measure_loss(), before["count"]) == (1, 2)
+    assert values(replica) == before and replica.undone_buffer.endswith("sum")
 
 
 def test_float8_and_empty_buffers_keep_their_dtype() -> None:

@@ -109,7 +109,9 @@ class Follower:
             return FORKED
         if self._shared.head(MISSED):
             return "the run ended before its result had arrived; copy model.safetensors from the run's folder"
-        return self._shared.head(TROUBLE).decode(errors="replace") or self._gate.trouble
+        if (trouble := self._shared.head(TROUBLE).decode(errors="replace")) and self._run.is_relinked():
+            return f"{self._run.name} {REPLACED}"  # the downloader's advice would now name another run
+        return trouble or self._gate.trouble
 
     def update(self, committed: bool | None = None) -> bool:
         """Copy the newest version that has arrived into the models, in place. Return whether there was a new one.

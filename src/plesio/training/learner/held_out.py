@@ -6,6 +6,7 @@ import sys
 import time
 from typing import Protocol
 
+from plesio.processes import logs
 from plesio.records import Version
 from plesio.training.core import stimuli as s
 from plesio.training.core.push_log import PushLog
@@ -13,6 +14,11 @@ from plesio.training.learner.connection import LearnerConnection
 from plesio.training.learner.meter import Meter
 from plesio.training.learner.replica import Replica
 from plesio.training.tracing import Kind, SpanRecorder
+
+UNDONE = (
+    "the function of `evaluate=` changes the model's buffer {!r}. plesio undoes this after each call, so that "
+    "held-out data does not change the model. If you need this change, make it in your training loop"
+)
 
 
 class Measurer(Protocol):
@@ -31,7 +37,7 @@ def measure(learner: Measurer, version: Version) -> None:
     if learner.replica.evaluate is None:
         return
     began_s, phase, name = time.monotonic(), learner.meter.phase, learner.push_log.name
-    learner.meter.phase = "evaluating"
+    learner.meter.phase, has_warned = "evaluating", bool(learner.replica.undone_buffer)
     try:
         loss = learner.replica.measure_loss()
     except Exception as error:  # the user's function may need files that the script has closed at its end
@@ -40,6 +46,8 @@ def measure(learner: Measurer, version: Version) -> None:
         text = f"could not measure the held-out loss after the end of the script: {error!r}"
         print(f"plesio: {name} {text}", file=sys.stderr, flush=True)
         return
+    if learner.replica.undone_buffer and not has_warned:
+        logs.warn(UNDONE.format(learner.replica.undone_buffer))
     learner.meter.phase = phase
     spent_s = time.monotonic() - began_s
     learner.spans.add(Kind.EVALUATE, began_s, spent_s, version.number)

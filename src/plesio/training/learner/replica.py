@@ -51,6 +51,7 @@ class Replica:
         tensors = tensors_of(models, (p for o in optimizers for group in o.param_groups for p in group["params"]))
         self.buffers = {name: shards.local(tensor) for name, tensor in tensors.kept.items()}
         self.base_buffers, self._unmerged = buffers.copy(self.buffers), UnmergedBuffers()
+        self.undone_buffer = ""  # the first buffer that `evaluate` has changed
         self.frozen = FrozenParameters(models, self.buffers, fragment)
         described = buffers.describe(self.buffers)
         places = {name: shards.place_of(x) for name, x in (tensors.trained | tensors.kept).items() if fragment}
@@ -323,19 +324,22 @@ class Replica:
         self.optimizers.paused = False
 
     def measure_loss(self) -> float:
-        """Return the held-out loss of the newest merged version, as the user's function measures it."""
+        """Return the held-out loss of the newest merged version, as the user's function measures it.
+
+        Undo the function's changes of buffers, because held-out data must not change the model; see `undone_buffer`.
+        """
         assert self.evaluate is not None
         local = self._gathered() if self.kind == "local" else None
         if local is not None:
             self._write(self.base)
-        own = buffers.copy(buffers.changed(self.buffers, self.base_buffers)) if self.kind in ("local", "served") else {}
-        buffers.write({name: self.base_buffers[name] for name in own}, self.buffers)
+        own = buffers.copy(self.buffers)
+        buffers.write(shown := self.base_buffers if self.kind in ("local", "served") else own, self.buffers)
         torch.clear_autocast_cache()  # if the script steps inside `autocast`, that block has copies of other weights
         with in_eval_mode(self.models), torch.no_grad():
             loss = self.evaluate(*self.models)
         torch.clear_autocast_cache()
-        written = buffers.changed(self.buffers, {name: self.base_buffers[name] for name in own})  # by `evaluate` itself
-        buffers.write({name: x for name, x in own.items() if name not in written}, self.buffers)
+        self.undone_buffer = self.undone_buffer or next(iter(buffers.changed(self.buffers, shown)), "")
+        buffers.write({name: x for name, x in own.items() if x.shape == self.buffers[name].shape}, self.buffers)
         if local is not None:
             self._write(local)
         try:

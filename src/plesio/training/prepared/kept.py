@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -326,6 +327,12 @@ def _mutable_parts(state: Any, path: str = "") -> Iterator[tuple[str, Any]]:
             yield from _mutable_parts(part, f"{path}/{key!r}")
 
 
+def _fits(new: Any, old: Any) -> bool:
+    """Can the tensor or array `old` take the values of `new`? An integer would lose the fraction of a float."""
+    can_cast = torch.can_cast(new.dtype, old.dtype) if isinstance(old, Tensor) else np.can_cast(new, old.dtype, "same_kind")
+    return bool(can_cast and old.shape == new.shape)
+
+
 def _written_into(originals: dict[str, Any], path: str, new: Any) -> Any:
     """Give the original at this path the content of `new`, and return it. Without such an original, return `new`.
 
@@ -342,9 +349,9 @@ def _written_into(originals: dict[str, Any], path: str, new: Any) -> Any:
         new = {key: _written_into(originals, f"{path}/{key!r}", new[key]) for key in new} if isinstance(old, dict) else new
         old.clear()
         old.update(new)
-    elif isinstance(old, Tensor) and old.shape == new.shape and not (old.is_sparse or 0 in old.stride()):
+    elif isinstance(old, Tensor) and _fits(new, old) and not (old.is_sparse or 0 in old.stride()):
         old.data.copy_(new)
-    elif isinstance(old, np.ndarray) and old.shape == new.shape and old.flags.writeable:
+    elif isinstance(old, np.ndarray) and _fits(new, old) and old.flags.writeable:
         old[...] = new
     else:
         return new
