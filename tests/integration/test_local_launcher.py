@@ -503,3 +503,24 @@ def test_a_zygote_that_hangs_in_its_import_is_replaced_after_a_cancelled_start(
         assert (await launcher.wait_exit()).code == 0
 
     play(scene)
+
+
+@hollow
+@either_way
+def test_the_processes_of_two_launchers_order_a_set_alike_unless_the_user_chooses_the_seed(
+    tmp_path: Path, script: Callable[[str], str], monkeypatch: pytest.MonkeyPatch, fresh: bool
+) -> None:
+    async def order_in(folder: str) -> str:
+        launcher = LocalLauncher(tmp_path / folder, same_hashes=True)
+        try:
+            async with asyncio.timeout(LIMIT_S):
+                await launcher.start(ProcessSpec(name="a", script=script("print(set('abcdefghijklmnop'))"), fresh=fresh))
+                assert (await launcher.wait_exit()).code == 0
+        finally:
+            await launcher.close()
+        return next(x for x in (tmp_path / folder / "a.log").read_text().splitlines() if x.startswith("{"))
+
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    first, second = asyncio.run(order_in("first")), asyncio.run(order_in("second"))
+    monkeypatch.setenv("PYTHONHASHSEED", "7")
+    assert first == second != asyncio.run(order_in("third"))

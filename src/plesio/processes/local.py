@@ -52,12 +52,15 @@ class LocalLauncher:
     """A Launcher for this machine. Owns the zygote, the running processes, and a queue of ended processes to report.
 
     `modules`: names of modules that most scripts need. They are imported only once, before the first fork.
+    `same_hashes`: give the processes a fixed PYTHONHASHSEED, unless the user has set one. `list(set(labels))` then has the
+    same order on all machines, and after a restart.
     """
 
-    def __init__(self, log_dir: Path, modules: Sequence[str] = ()) -> None:
+    def __init__(self, log_dir: Path, modules: Sequence[str] = (), same_hashes: bool = False) -> None:
         self.secrets: set[str] = set()  # the values of `spec.secrets` of all processes so far, and their words
         self._log_dir = log_dir
         self._modules = modules
+        self._defaults = {"PYTHONHASHSEED": "0"} if same_hashes else {}  # environment variables
         self._zygote: ZygoteLink | None = None
         self._start_lock = asyncio.Lock()
         self._running: dict[str, _Running] = {}
@@ -139,7 +142,8 @@ class LocalLauncher:
         if not (self._zygote and self._zygote.alive):
             if self._zygote:
                 await self._zygote.close()
-            self._zygote = await open_link(self._log_dir / "zygote.log", self._report, self._modules)
+            environment = self._defaults | os.environ
+            self._zygote = await open_link(self._log_dir / "zygote.log", self._report, self._modules, environment)
         zygote = self._zygote
         process = _Running(job, lambda signum: zygote.signal(id, signum))
         self._running[id] = process
@@ -151,7 +155,7 @@ class LocalLauncher:
             raise
 
     async def _spawn(self, id: str, job: ProcessJob) -> None:
-        environment = os.environ | job.spec.env
+        environment = self._defaults | os.environ | job.spec.env
         bare = msgspec.structs.replace(job, spec=msgspec.structs.replace(job.spec, env={}, secrets={}))
         with logs.open_private(job.log) as log, _readable(msgspec.json.encode(job.spec.secrets)) as secrets:
             child = await asyncio.create_subprocess_exec(

@@ -149,7 +149,9 @@ class ZygoteLink:
         self._running.clear()
 
 
-async def open_link(log: Path, on_ended: Callable[[str, int], None], modules: Sequence[str] = ()) -> ZygoteLink:
+async def open_link(
+    log: Path, on_ended: Callable[[str, int], None], modules: Sequence[str], environment: dict[str, str]
+) -> ZygoteLink:
     """Start a zygote and return the link to it, without waiting for its import of torch.
 
     `log`: the file for the zygote's output. `on_ended(id, code)` is called when a child ends. `modules`: names of modules
@@ -161,6 +163,7 @@ async def open_link(log: Path, on_ended: Callable[[str, int], None], modules: Se
             process = await asyncio.create_subprocess_exec(
                 sys.executable, "-P", "-m", "plesio.processes.zygote", str(theirs.fileno()), str(os.getpid()),
                 *modules, stdin=asyncio.subprocess.DEVNULL, stdout=out, stderr=out, pass_fds=[theirs.fileno()],
+                env=environment,
                 process_group=0,  # so Ctrl-C in a terminal reaches only the launcher, which then stops its processes
             )  # fmt: skip
     except BaseException:

@@ -36,10 +36,16 @@ def test_a_scripts_change_is_found(source: str) -> None:
     assert found(source) == "X"
 
 
-def test_a_change_by_another_module_is_found_if_the_first_value_is_a_constant() -> None:
+def test_a_change_by_another_module_is_found_if_the_first_value_is_a_number() -> None:
     source = "X: float = 0.5\ndef configure(x):\n    global X\n    X = x\ndef task(): return X"
     assert found(source, "tasks") == ""
     assert found(source, "tasks", then="configure(0.9)") == found(source, "tasks", then="X = None") == "X"
+
+
+def test_a_change_by_another_module_is_found_in_a_dict_unless_the_import_could_fill_it() -> None:
+    assert found("X = {'a': 1}\ndef task(key): return X[key]", "tasks", then="X['b'] = 2") == "X"
+    assert found("X = {}\ndef task(key): return X[key]", "tasks", then="X['b'] = 2") == ""
+    assert found("X = {'a': 1}\ndict.update(X, b=2)\ndef task(key): return X[key]", "tasks") == ""
 
 
 @pytest.mark.parametrize(

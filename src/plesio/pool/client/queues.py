@@ -158,7 +158,8 @@ def _as_text(name: str) -> str:
 
 
 class MessageQueue:
-    """A queue of messages, made by `Client.queue`. Any number of programs may put messages into it and get them."""
+    """A queue of messages, made by `Client.queue`. Any number of programs may put messages into it and get them.
+    `len(queue)` counts the waiting messages. `for message in queue` takes messages as they arrive, and never ends."""
 
     def __init__(self, connection: PoolConnection, unsettled: set[int], name: str) -> None:
         self.name = _as_text(name)

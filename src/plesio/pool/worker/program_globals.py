@@ -6,13 +6,17 @@ The search reads only the file of the task's function. It prefers a missed varia
 from __future__ import annotations
 
 import ast
+import contextlib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 type Access = tuple[object, ...]  # a variable, and its attributes or keys: `config.limits["low"]` is (config, limits, low)
 
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
-CHANGING_METHODS = frozenset({"update", "append", "extend", "add", "insert", "load_state_dict"})
+CHANGING_METHODS = frozenset(
+    {"update", "setdefault", "append", "extend", "add", "insert", "pop", "remove", "clear", "sort", "load_state_dict"}
+)
 CHANGED = (
     "this program changes the global variable {0}, which {1} reads, but workers have only the value from the file's "
     "import; pass the value to {1} as an argument"
@@ -50,15 +54,22 @@ def changed_variable(statements: list[ast.stmt], function: str, values: Mapping[
     variables = {x[0] for x in at_import.writes} | {x.name for x in imported if isinstance(x, ast.ClassDef)}
     variables -= {x[0] for x in task.writes | in_functions.writes}
     reads = [x for x in task.reads if x[0] in variables and not _is_imported(x[0], plain)]
-    changes = [(name,) for name, first in _constants(plain) if _differs(values.get(name, first), first)]
+    read_at_import = {x[0] for x in in_functions.reads}
+    changes = [y for x, first in _literals(plain, read_at_import) for y in _differences((x,), values.get(x, first), first)]
     if values.get("__name__") == "__main__":
         changes += _with_functions(_uses([y for x in guards for y in x.body], set()), functions, only_calls=True).writes
     found = (str(x[0]) for x in reads for y in changes if x[: len(y)] == y[: len(x)])
     return min(found, default="")
 
 
-def _differs(value: object, constant: object) -> bool:
-    return type(value) is not type(constant) or value != constant
+def _differences(access: Access, value: object, literal: object) -> list[Access]:
+    """Return the parts of a variable whose value is no longer that of its literal."""
+    if type(value) is dict and type(literal) is dict:
+        return [x for key in {*value, *literal} for x in _differences((*access, key), value.get(key), literal.get(key))]
+    with contextlib.suppress(Exception):  # a list may now contain an object, such as an array, that cannot be compared
+        if type(value) is type(literal) and value == literal:
+            return []
+    return [access]
 
 
 def _is_imported(name: object, statements: list[ast.stmt]) -> bool:
@@ -66,15 +77,20 @@ def _is_imported(name: object, statements: list[ast.stmt]) -> bool:
     return any(name == (x.asname or x.name.partition(".")[0]) or x.name == "*" for x in aliases)
 
 
-def _constants(statements: list[ast.stmt]) -> Iterator[tuple[str, object]]:
-    """Yield each variable that the import assigns only once, with a constant, and this constant."""
-    stored = [y.id for x in statements for y in ast.walk(x) if isinstance(y, ast.Name) and isinstance(y.ctx, ast.Store)]
+def _literals(statements: list[ast.stmt], read: set[object]) -> Iterator[tuple[str, object]]:
+    """Yield the name and value of each variable that the import assigns only once, with a literal.
+
+    Skip a container that is empty, as a cache or a registry is. Also skip it if the import reads it, and so may change it.
+    """
+    names = [y for x in statements for y in ast.walk(x) if isinstance(y, ast.Name)]
+    stored, mentioned = Counter(x.id for x in names if isinstance(x.ctx, ast.Store)), Counter(x.id for x in names)
     for statement in statements:
         match statement:
-            case (
-                ast.Assign([ast.Name(name)], ast.Constant(value)) | ast.AnnAssign(ast.Name(name), _, ast.Constant(value))
-            ) if stored.count(name) == 1:
-                yield name, value
+            case ast.Assign([ast.Name(name)], node) | ast.AnnAssign(ast.Name(name), _, node) if node and stored[name] == 1:
+                with contextlib.suppress(ValueError, TypeError):  # not a literal
+                    value = ast.literal_eval(node)
+                    if isinstance(node, ast.Constant) or (value and mentioned[name] == 1 and name not in read):
+                        yield name, value
 
 
 def _with_functions(first: GlobalUses, functions: dict[str, GlobalUses], only_calls: bool = False) -> GlobalUses:

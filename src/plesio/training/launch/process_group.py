@@ -69,7 +69,7 @@ class ProcessGroup:
         self.tls = tls
         self.say = say
         self.show = show  # called with each new status of the run
-        self.launcher = LocalLauncher(run_dir / "logs", () if gpus.may_exist() else SCRIPT_MODULES)
+        self.launcher = LocalLauncher(run_dir / "logs", () if gpus.may_exist() else SCRIPT_MODULES, same_hashes=True)
         self.children = {name: ManagedProcess(name) for name in children}
         self.channel: wire.Channel | None = None
         self.coordinators: CoordinatorList | None = None
