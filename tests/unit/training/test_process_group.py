@@ -117,10 +117,10 @@ def test_a_full_disk_is_reported_if_a_process_could_not_write_its_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = FakeGroup(tmp_path, ["coordinator", "learner-0"], "token", print)
-    assert "the script ended with an error" in str(group._script_error(group.children["learner-0"]))
+    assert "the script ended with an error (exit code 3)" in str(group._script_error(group.children["learner-0"], 3))
     monkeypatch.setattr(shutil, "disk_usage", lambda path: shutil._ntuple_diskusage(1 << 30, 1 << 30, 0))
     for child in group.children.values():
-        words = str(group._script_error(child))
+        words = str(group._script_error(child, 1))
         assert child.name in words and str(tmp_path) in words and "is full; free some space" in words
 
 

@@ -325,7 +325,7 @@ class ProcessGroup:
         if self.ending:
             return
         if ended.code > 0 and not regroups:
-            self.give_up(self._script_error(child))
+            self.give_up(self._script_error(child, ended.code))
             return
         pause_s = child.restarts.pause_s(time.monotonic() - child.started_s)
         if child.restarts.exhausted:
@@ -342,12 +342,12 @@ class ProcessGroup:
                 raise deleted(self.run_dir)
             await self.start(child)
 
-    def _script_error(self, child: ManagedProcess) -> PlesioError:
+    def _script_error(self, child: ManagedProcess, code: int) -> PlesioError:
         """Return the error that ended a process. If the user's script raised it, the message names the script's line."""
         log = self.run_dir / "logs" / f"{child.name}.log"
         if self.journal_watch.is_lost() or not self.run_dir.is_dir():
             return deleted(self.run_dir)
-        return error_of(child.name, child.learner, log, self.run_dir, self.how_to_continue())
+        return error_of(child.name, child.learner, code, log, self.run_dir, self.how_to_continue())
 
     # -- the coordinator
 

@@ -57,7 +57,7 @@ def deleted(run_dir: Path) -> UserError:
     return UserError(f"{what} was deleted or moved while the run used it; restore it, or start a new run")
 
 
-def error_of(name: str, is_learner: bool, log: Path, run_dir: Path, how_to_continue: str) -> PlesioError:
+def error_of(name: str, is_learner: bool, code: int, log: Path, run_dir: Path, how_to_continue: str) -> PlesioError:
     """Return the error of a process. `<log>.error` can be missing or incomplete, for example because the disk is full."""
     if has_recorded_error(log):
         return recorded_error(name, is_learner, log)
@@ -67,7 +67,8 @@ def error_of(name: str, is_learner: bool, log: Path, run_dir: Path, how_to_conti
         advice = f"free some space, then {how_to_continue}"
         return PlesioError(f"{name} ended with an error{last}: the disk of {run_dir} is full; {advice}")
     if is_learner:
-        return UserError(f"{name}: the script ended with an error{last}; see {log}")
+        printed = f", after it had printed: {tail}" if tail else ""
+        return UserError(f"{name}: the script ended with an error (exit code {code}){printed}; see {log}")
     return PlesioError(tail or f"{name} ended with an error; see {log}")
 
 

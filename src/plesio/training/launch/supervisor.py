@@ -130,8 +130,8 @@ class Supervisor(ProcessGroup):
         if self.error is not None:
             raise self.error
 
-    def _script_error(self, child: ManagedProcess) -> PlesioError:
-        error = super()._script_error(child)
+    def _script_error(self, child: ManagedProcess, code: int) -> PlesioError:
+        error = super()._script_error(child, code)
         if child.learner and isinstance(error, UserError) and self.run_dir.is_dir() and self.error is None:
             self._of_script = error
         return error
