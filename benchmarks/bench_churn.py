@@ -111,6 +111,7 @@ def main() -> None:
     args, origin = parser.parse_args(), provenance()
     with tempfile.TemporaryDirectory() as folder:
         kills = with_kills(Path(folder), args.kills, args.ddp_checkpoint_steps)
+        write_results(args.out, {"kills": kills, **origin})  # in case the next part fails
         found = {"kills": kills, "speeds": with_speeds(Path(folder), args.speeds_s)}
     print(json.dumps(found, indent=1))
     write_results(args.out, {**found, **origin})
