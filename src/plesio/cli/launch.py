@@ -314,7 +314,7 @@ def join_run(
     host = coordinator[0] if is_loopback(coordinator[0]) else "::" if ":" in coordinator[0] else "0.0.0.0"  # noqa: S104
     name = name or re.sub(r"[^A-Za-z0-9-]", "-", socket.gethostname()) + "-" + secrets.token_hex(2)
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9-]{0,60}", name) or (name.startswith("learner") and 0 in (own_ranks or [0])):
-        raise UserError(f"--name {name!r} is not allowed: use letters, digits and dashes, and do not begin with 'learner'")
+        raise UserError(f"--name {name!r} must be 1 to 61 ASCII letters, digits or dashes, and not begin with - or learner")
     if re.fullmatch("coordinator|(regional-)?synchronizer", name):
         raise UserError(f"--name {name!r} is the name of one of plesio's own processes; choose another name")
     if name.startswith("learner") and synchronizer_token_file is None:

@@ -97,7 +97,7 @@ def runs(
 
     if Path(target).is_dir() or ":" not in target:
         if (Path(target) / "lock").exists() and (Path(target) / "logs").is_dir():
-            raise UserError(f"{target} is the folder of a pool; for the pool's runs, name {Path(target) / 'runs'}")
+            raise UserError(f"{target} is the folder of a pool; for the pool's runs, use the folder {Path(target) / 'runs'}")
         with _exporting(listen) as exporter:
             exporter.watch_folder(Path(target))
         return

@@ -29,9 +29,10 @@ def merged(
 ) -> Iterator[tuple[int, Tensor]]:
     """Yield the sum of weight * decode(packet) in consecutive 1-D pieces, as (start index, piece).
 
-    Packets are added in the given order. into: memory for the whole sum, (numel,) of `sums_dtype`. Without `into`, the
-    next piece overwrites the memory of the previous one. Raises CodecError, before the first piece, if the shapes of
-    packets differ or a packet cannot be decoded.
+    The function adds the packets in the given order.
+    `into`: a 1-D tensor that receives the whole sum. Its dtype must be `sums_dtype(packets)`.
+    Without `into`, a piece may overwrite the previous one, so copy each piece that you want to keep.
+    Raises CodecError before the first piece if the packets' shapes differ, or if a packet cannot be decoded.
     """
     if any(packet.shape != packets[0].shape for packet in packets):
         raise CodecError(f"packets of different shapes cannot be merged: {sorted({each.shape for each in packets})}")

@@ -1,4 +1,4 @@
-"""A replica: it loads the model, and then runs an engine for the router's requests until their connection ends."""
+"""A replica loads the model, and answers the router's requests with an engine. It stops when the router disconnects."""
 
 from __future__ import annotations
 

@@ -44,8 +44,8 @@ class Client(AsyncExecutor):
 
     A forked process may use it, too, and then gets its own connection. Unfinished futures stay with the parent.
 
-    The end of a `with` block closes it. If the pool is embedded and the block has raised no exception, the client first
-    waits for its tasks, because they would stop with the pool. In a coroutine, use `async with`.
+    The client closes at the end of a `with` block (in a coroutine, use `async with`). An embedded pool stops then, too.
+    So the client of an embedded pool first waits for its tasks, unless the block has raised an exception.
     """
 
     def __enter__(self) -> Client:
@@ -346,7 +346,7 @@ class Client(AsyncExecutor):
     def queue(self, name: str, *, capacity: int | None = None, hold_s: float = 0.0) -> MessageQueue:
         """Return a queue of messages. The pool creates it at its first use. `capacity`: how many messages may wait in it.
 
-        `hold_s`: for this many seconds after the program has taken a message, the pool does not assume that it hangs.
+        `hold_s`: your program may keep a message for at least this many seconds before the pool treats the program as hung.
         """
         queue = MessageQueue(self._connection, self._unsettled, name)
         queue.hold_s = hold_s

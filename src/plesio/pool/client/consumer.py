@@ -150,8 +150,8 @@ class MessageConsumer:
     def add_submission(self, id: int, queue: str) -> None:
         """Record that the caller has submitted a task or message.
 
-        If the client then acks a message that it had received earlier, the ack waits until the pool has stored or refused
-        this submission. The module `pool.core.client_messages` says why.
+        The client may later ack a message that it received before this submission. It holds that ack back until the pool
+        has stored or refused the submission. The module `pool.core.client_messages` says why.
         """
         if self.messages.has_unsettled:
             _last_sender.set(sender := _sender())

@@ -1,7 +1,7 @@
 """Divides the evaluation of held-out data among the learners. Pure. A restarted coordinator forgets all evaluations.
 
 The learners' scripts reach an evaluation at about the same time. Each learner asks for a part, measures it, and asks for
-the next one. When no part is left, the learner gets a part that another learner has not finished yet.
+the next one. When all parts have been assigned, the learner gets a part that another learner has not finished yet.
 So no learner waits for a slow or dead learner.
 """
 

@@ -85,8 +85,8 @@ class FollowedRun:
             watch(tls)
         if remote and not token:
             raise UserError(
-                f"the run at {name} requires a token; copy the file {TOKEN_FILE} from the run's folder, and name it "
-                "with token_file= or --token-file"
+                f"the run at {name} requires a token; copy the file {TOKEN_FILE} from the run's folder, and give "
+                "its path with token_file= or --token-file"
             )
 
     def is_relinked(self) -> bool:

@@ -205,7 +205,10 @@ class GroupSynchronizer(process.Synchronizer):
             return
         try:
             if not (self.directory.intact and len(upload.pieces) == self.ranks and "layouts" in self.directory.agreed):
-                raise WireError(f"a state must have {self.ranks} pieces")
+                raise WireError(
+                    f"the synchronizer refuses the uploaded state, which has {len(upload.pieces)} pieces; it needs one "
+                    f"piece for each of the {self.ranks} ranks, and a group must have reported the fragments' layouts"
+                )
             layouts = [layout.to_json() for layout in await self._layouts()]
             await self.directory.ask_all(map(m.CheckUpload, upload.pieces, layouts, [upload.name] * self.ranks))
         except WireError as error:

@@ -69,7 +69,10 @@ class Accumulation:
 
     @property
     def _group(self) -> int:
-        """The usual size of a group; 0 before the first step. A step that GradScaler skips does not change it."""
+        """The most frequent number of batches in one optimizer step; 0 before the first step.
+
+        A step that GradScaler skips does not change this number.
+        """
         return max(self._sizes, key=self._sizes.__getitem__, default=0)  # `most_common` fails while the interpreter ends
 
     @property

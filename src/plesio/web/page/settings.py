@@ -1,4 +1,4 @@
-"""The records that other processes give to the page's process. Imports no web framework."""
+"""The live page's settings, and the status that `plesio serve` writes for the page. This module imports no web framework."""
 
 from __future__ import annotations
 
