@@ -18,6 +18,7 @@ import msgspec
 
 from plesio import permissions
 from plesio.errors import StoreError, UserError
+from plesio.journal.disk_probe import is_read_only
 from plesio.processes.frozen import stat_fields
 
 ADDRESS = "address.json"  # the file in a pool's folder that contains the pool's address while the pool runs
@@ -219,7 +220,7 @@ def disk_problem(folder: Path) -> str:
     """Return a message if the disk of a pool's folder is full or read-only, otherwise ''. Such a disk takes no log."""
     with contextlib.suppress(OSError):
         disk = os.statvfs(folder)
-        if disk.f_flag & os.ST_RDONLY:
+        if disk.f_flag & os.ST_RDONLY or is_read_only(folder):
             return f"the disk of {folder} is read-only; repair it and start the pool again, or choose another folder"
         if disk.f_blocks and disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES:
             return f"the disk of {folder} is full; free some space and start the pool again, or choose another folder"

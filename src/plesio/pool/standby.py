@@ -32,7 +32,6 @@ JOURNAL = "pool"  # the name of a pool's journal if its URL names none
 TOKEN_NOTE, ID_NOTE = "token", "id"
 STANDBYS_S = 2.0  # how often a leader asks the database for its standbys
 SKEW_S = 10.0  # a host warns if its clock differs more from the clock of the database
-HANGS = "hangs; check its disk"
 
 
 def derived(token: str, purpose: str) -> str:
@@ -116,7 +115,7 @@ def candidate_at(folder: Path, host: str, port: int, standby: bool, tls: Tls | N
     host = own_host(url_of(folder)) if host in ("0.0.0.0", "::") else host
 
     def obstacle() -> str:
-        return why_invalid(tls) or (f"a write to {folder} {HANGS}" if disk_probe.probe_of(folder).hangs() else "")
+        return why_invalid(tls) or disk_probe.probe_of(folder).problem()
 
     return Candidate(f"{host}:{port} ({secrets.token_hex(4)})", standby, obstacle=obstacle)
 
@@ -181,7 +180,7 @@ async def _report_disk(folder: Path, say: Callable[[str], None]) -> None:
             else:
                 effect = "this host can still lead, but it loses its logs, and large values are slower; free some space"
                 say(f"warning: the disk of {folder} is full; {effect}")
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(disk_probe.EVERY_S)
 
 
 async def _report_obstacle(store: Store, own: Candidate, say: Callable[[str], None]) -> None:
@@ -189,7 +188,7 @@ async def _report_obstacle(store: Store, own: Candidate, say: Callable[[str], No
     while True:
         if warning := own.obstacle():
             leads = (await store.head()).holder == own.name
-            effect = "" if warning.endswith(HANGS) else "accepts no new connections: "
+            effect = "" if warning.endswith(disk_probe.CHECK) else "accepts no new connections: "
             leading = f"leads the pool, but {effect}{warning}; or stop it, if it has a standby"
             warning = leading if leads else f"cannot take over the pool: {warning}"
         if said != (said := warning) and said:

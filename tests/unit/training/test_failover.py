@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import math
 import os
 import subprocess
 import sys
+import tempfile
 import threading
 from pathlib import Path
 from unittest import mock
@@ -18,6 +20,7 @@ from chaos.waiting import wait_for
 from plesio.errors import Fenced, JournalRewound, UserError
 from plesio.journal import disk_probe
 from plesio.journal.memory import MemoryStore
+from plesio.pool.address import disk_problem
 from plesio.pool.standby import candidate_at
 from plesio.records import Version
 from plesio.training.core import facts as f
@@ -27,6 +30,7 @@ from plesio.training.failover import checks
 from plesio.training.failover.leader import obstacle
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import TAIL_BYTES, StoredLog
+from plesio.training.launch.recorded_errors import error_of
 from plesio.training.launch.standby import FailoverSupervisor
 from plesio.training.launch.supervisor import Supervisor
 from plesio.training.remote.uploads import RemoteSnapshots
@@ -158,6 +162,22 @@ def test_a_standby_cannot_take_over_while_its_disk_hangs(tmp_path: Path, monkeyp
     monkeypatch.setattr(os, "fsync", lambda _: thawed.wait(60))
     wait_for(lambda: "hangs" in why(), "the standby notices the hang", 60)
     thawed.set()
+    wait_for(lambda: not why(), "the standby can take over again", 60)
+
+
+@pytest.mark.parametrize("of", ["run", "pool"])
+def test_a_standby_cannot_take_over_while_its_disk_refuses_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, of: str
+) -> None:
+    def refuse(**_: object) -> None:
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    why = candidate_at(tmp_path, "a", 1, True, None).obstacle if of == "pool" else lambda: obstacle(tmp_path, 1, None)
+    with monkeypatch.context() as broken:
+        broken.setattr(tempfile, "TemporaryFile", refuse)
+        wait_for(lambda: "fails (Read-only file system)" in why(), "the standby notices the disk", 60)
+        assert "is read-only" in disk_problem(tmp_path)
+        assert "is read-only" in str(error_of("coordinator", False, 1, tmp_path / "log", tmp_path, "resume"))
     wait_for(lambda: not why(), "the standby can take over again", 60)
 
 

@@ -71,8 +71,8 @@ def obstacle(run_dir: Path, room_bytes: int, tls: Tls | None) -> str:
 
     `room_bytes`: the free disk space that the standby needs. If it is 0, only `tls` is checked.
     """
-    if room_bytes and disk_probe.probe_of(run_dir).hangs():
-        return f"this standby cannot take over: a write to {run_dir} hangs; check its disk"
+    if room_bytes and (problem := disk_probe.probe_of(run_dir).problem()):
+        return f"this standby cannot take over: {problem}"
     if room_bytes and shutil.disk_usage(run_dir).free < room_bytes:
         needs = f"it needs {room_bytes / 2**20:.0f} MiB; free some space"
         return f"the disk of {run_dir} is too full for this standby to take over; {needs}"

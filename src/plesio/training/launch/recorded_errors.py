@@ -9,6 +9,7 @@ from pathlib import Path
 
 from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, UserError
+from plesio.journal.disk_probe import is_read_only
 from plesio.processes import logs
 from plesio.processes.restarts import describe_exit
 
@@ -61,6 +62,8 @@ def error_of(name: str, is_learner: bool, code: int, log: Path, run_dir: Path, h
     """Return the error of a process. `<log>.error` can be missing or incomplete, for example because the disk is full."""
     if has_recorded_error(log):
         return recorded_error(name, is_learner, log)
+    if is_read_only(run_dir):  # the log's last line is older than the error
+        return PlesioError(f"{name} has failed: the disk of {run_dir} is read-only; repair it, then {how_to_continue}")
     tail = printable_lines(logs.last_line(log))
     last = f" ({tail})" if tail else ""
     if shutil.disk_usage(run_dir).free < FULL_BYTES:
