@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from plesio.pool.worker.program_globals import changed_variable
+from plesio.pool.worker.program_globals import FileGlobals
 
 MAIN = '\nif __name__ == "__main__":\n    '
 
@@ -16,7 +16,7 @@ def found(source: str, name: str = "__main__", then: str = "") -> str:
     """Run a file as the module `name`, and then the code `then`. Return the changed variable that `task` reads."""
     values: dict[str, Any] = {"__name__": name}
     exec(source + "\n" + then, values)
-    return changed_variable(ast.parse(source).body, "task", values)
+    return FileGlobals(ast.parse(source).body).changed_variable("task", values)
 
 
 @pytest.mark.parametrize(
@@ -28,6 +28,7 @@ def found(source: str, name: str = "__main__", then: str = "") -> str:
         "X = {'a': 1}\ndef task(key): return X.get(key)" + MAIN + "X.update(b=2)",
         "X = []\ndef task(y): return [x for x in X if x == y]\ndef main(): X.append(1)" + MAIN + "main()",
         "X = set()\ndef task(y): return y in X\ndef main():\n    global X\n    X = {1}" + MAIN + "main()",
+        "X = 1\ndef task(): return X" + MAIN + "X += 1",
         "class X: limit = 1\ndef task(): return X.limit" + MAIN + "X.limit = 2",
         "X = 1\nclass task:\n    def batch(self, records): return [X for _ in records]" + MAIN + "X = 2",
     ],
@@ -61,6 +62,12 @@ def test_a_change_by_another_module_is_found_in_a_dict_unless_the_import_could_f
         "X = {}\ndef add(f):\n    X[f.__name__] = f\n    return f\n@add\ndef task(): return X" + MAIN + "add(len)",
         "import sys\nsys.path[:] = sys.path\ndef task(): return sys.path" + MAIN + "sys.path.extend(())",
         "X = 1\nexec('X = 2')\ndef task(): return X",
+        "X = 1\ndef task(): return X" + MAIN + "if False: X = 2",
+        "X = {'a': 1}\ndef task(): return X['a']" + MAIN + "X.update(b=2)",
+        "class Table:\n    def insert(self): pass\nX = Table()\ndef task(): return X" + MAIN + "X.insert()",
+        "X = []\nclass Job:\n    def show(self): print(X)\ndef task(): return Job()" + MAIN + "X.append(1)",
+        "class X: done = 0\ndef task(): return X()" + MAIN + "X.done += 1",
+        "X = 1\ndef setup():\n    global X\n    X = 2\ndef task(): return X" + MAIN + "setup()\nelse: setup()",
         "X = 1\nif X: X = 2\ndef task(): return X",
     ],
 )

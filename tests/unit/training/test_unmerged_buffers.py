@@ -101,9 +101,10 @@ def test_a_sum_fits_its_integer_count_but_a_pointer_gets_no_mean() -> None:
         assert (round(float(found["m.sum"]) / 5), int(found["m.count"]), int(found["m.ptr"])) == (90, 90, 130)
 
 
-def test_the_held_out_loss_is_measured_with_the_versions_buffers_and_changes_none() -> None:
+@pytest.mark.parametrize("change", [lambda x: x.sum.fill_(7), lambda x: setattr(x, "sum", x.sum + 7)])
+def test_the_held_out_loss_is_measured_with_the_versions_buffers_and_changes_none(change: Any) -> None:
     replica = learner()
-    replica.evaluate = lambda model: (model.sum.fill_(7), float(model.count))[1]
+    replica.evaluate = lambda model: (change(model), float(model.count))[1]
     step(replica)
     push = replica.changed_buffers()
     step(replica)
@@ -111,6 +112,7 @@ def test_the_held_out_loss_is_measured_with_the_versions_buffers_and_changes_non
     before = values(replica)
     assert (replica.measure_loss(), before["count"]) == (1, 2)
     assert values(replica) == before and replica.undone_buffer.endswith("sum")
+    assert replica.models[0].sum.tolist() == before["sum"]
 
 
 def test_float8_and_empty_buffers_keep_their_dtype() -> None:

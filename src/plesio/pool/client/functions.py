@@ -172,10 +172,10 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
     if not file.endswith(".py") or modules.is_installed(file):
         return f"{name}:{path}", "", b""
     reloads.watch()
-    statements = _statements(sources.read(module, file))
+    parsed = _parsed(sources.read(module, file))
     if module == "__main__" or hasattr(function, "__wrapped__"):
-        _check_definition(function, path, statements)
-    if not context.in_slot() and (variable := program_globals.changed_variable(statements, path, vars(sys.modules[module]))):
+        _check_definition(function, path, parsed.statements)
+    if not context.in_slot() and (variable := parsed.changed_variable(path, vars(sys.modules[module]))):
         notices.say(program_globals.CHANGED.format(variable, path))
     return f"{name}:{path}", modules.digest_of(sys.modules[module]), modules.helpers_of(sys.modules[module])
 
@@ -184,12 +184,12 @@ modules.on_unload.append(_identify.cache_clear)
 reloads.on_reload(_identify, _identify.cache_clear)
 
 
-@functools.lru_cache(maxsize=1)
-def _statements(source: bytes) -> list[ast.stmt]:
+@functools.lru_cache(maxsize=4)
+def _parsed(source: bytes) -> program_globals.FileGlobals:
     try:
-        return ast.parse(source).body
+        return program_globals.FileGlobals(ast.parse(source).body)
     except (SyntaxError, ValueError):  # the file was edited, which the worker reports
-        return []
+        return program_globals.FileGlobals([])
 
 
 def _check_definition(function: Any, name: str, statements: list[ast.stmt]) -> None:

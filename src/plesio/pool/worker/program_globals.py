@@ -7,59 +7,97 @@ from __future__ import annotations
 
 import ast
 import contextlib
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
 
 type Access = tuple[object, ...]  # a variable, and its attributes or keys: `config.limits["low"]` is (config, limits, low)
 
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
-CHANGING_METHODS = frozenset(
-    {"update", "setdefault", "append", "extend", "add", "insert", "pop", "remove", "clear", "sort", "load_state_dict"}
-)
+CHANGING_METHODS = frozenset({"update", "setdefault", "append", "extend", "add", "insert", "pop", "remove", "clear", "sort"})
 CHANGED = (
     "this program changes the global variable {0}, which {1} reads, but workers have only the value from the file's "
     "import; pass the value to {1} as an argument"
 )
 
 
-class GlobalUses(NamedTuple):
-    """What a piece of code does with global variables. `calls`: the names that it calls directly."""
+@dataclass
+class GlobalUses:
+    """What a piece of code does with global variables.
 
-    reads: set[Access]
-    writes: set[Access]
-    calls: set[object]
+    `calls`: the names that it calls. `by_method`: the objects of which it calls one of the CHANGING_METHODS.
+    """
+
+    reads: set[Access] = field(default_factory=set)
+    writes: set[Access] = field(default_factory=set)
+    by_method: set[Access] = field(default_factory=set)
+    calls: set[object] = field(default_factory=set)
+
+    def changed_names(self) -> set[object]:
+        return {x[0] for x in self.writes | self.by_method}
 
 
 def main_guards(statements: Iterable[ast.stmt]) -> list[ast.If]:
     """Return the statements `if __name__ == "__main__":`."""
-    return [x for x in statements if isinstance(x, ast.If) and ast.unparse(x.test) == "__name__ == '__main__'"]
+    comparisons = (x for x in statements if isinstance(x, ast.If) and isinstance(x.test, ast.Compare))
+    return [x for x in comparisons if ast.unparse(x.test) == "__name__ == '__main__'"]
 
 
-def changed_variable(statements: list[ast.stmt], function: str, values: Mapping[str, Any]) -> str:
-    """Return a variable that `function` reads, and that the program changes after the import; '' if none is found.
+class FileGlobals:
+    """The uses of global variables in a file with these statements. One instance serves all functions of the file."""
 
-    `statements`: those of the function's file. `values`: the module's global variables in this program.
-    """
-    guards = main_guards(statements)
-    imported = [x for x in statements if x not in guards]
-    functions = {x.name: _uses(x.body, _local_names(x)) for x in imported if isinstance(x, DEFINITIONS)}
-    plain = [x for x in imported if not isinstance(x, DEFINITIONS)]
-    decorators = [y for x in imported for y in getattr(x, "decorator_list", ())]
-    task = _with_functions(GlobalUses({(function.partition(".")[0],)}, set(), set()), functions)
-    at_import = _uses([*plain, *decorators], set())
-    in_functions = _with_functions(at_import._replace(writes=set()), functions)
-    if in_functions.calls & {"exec", "globals"}:  # the import can change any variable
-        return ""
-    variables = {x[0] for x in at_import.writes} | {x.name for x in imported if isinstance(x, ast.ClassDef)}
-    variables -= {x[0] for x in task.writes | in_functions.writes}
-    reads = [x for x in task.reads if x[0] in variables and not _is_imported(x[0], plain)]
-    read_at_import = {x[0] for x in in_functions.reads}
-    changes = [y for x, first in _literals(plain, read_at_import) for y in _differences((x,), values.get(x, first), first)]
-    if values.get("__name__") == "__main__":
-        changes += _with_functions(_uses([y for x in guards for y in x.body], set()), functions, only_calls=True).writes
-    found = (str(x[0]) for x in reads for y in changes if x[: len(y)] == y[: len(x)])
-    return min(found, default="")
+    def __init__(self, statements: list[ast.stmt]) -> None:
+        self.statements, guards = statements, main_guards(statements)
+        imported = [y for x in statements for y in (x.orelse if isinstance(x, ast.If) and x in guards else [x])]
+        plain = [x for x in imported if not isinstance(x, DEFINITIONS)]
+        self._definitions = {x.name: _uses(x.body, _local_names(x)) for x in imported if isinstance(x, DEFINITIONS)}
+        self._classes = {x.name for x in imported if isinstance(x, ast.ClassDef)}
+        self._main = self._with_definitions(_uses([y for x in guards for y in x.body]), self._classes, only_calls=True)
+        decorators = [ast.Call(y, [], []) for x in imported for y in getattr(x, "decorator_list", ())]
+        at_import, decorating = _uses(plain), _uses(decorators).calls
+        indirect = self._with_definitions(GlobalUses(at_import.reads | {(x,) for x in decorating}, calls=at_import.calls))
+        nodes = [y for x in plain for y in ast.walk(x)]
+        aliases = {x.asname or x.name.partition(".")[0] for x in nodes if isinstance(x, ast.alias)}
+        can_change_any = "*" in aliases or indirect.calls & {"exec", "globals"}
+        names = (at_import.changed_names() | self._classes) - indirect.changed_names() - aliases
+        self._variables = set() if can_change_any else names
+        self._literals = dict(_literals(plain, nodes, {x[0] for x in indirect.reads}))
+
+    def changed_variable(self, function: str, values: Mapping[str, Any]) -> str:
+        """Return a variable that `function` reads, and that the program changes after the import; '' if none is found.
+
+        `values`: the module's global variables in this program.
+        """
+        start = GlobalUses({(own := function.partition(".")[0],)})
+        variables = self._variables - self._with_definitions(start).changed_names()
+        reads = self._with_definitions(start, self._classes - {own}).reads
+        reads = {x for x in reads if x[0] in variables and (len(x) > 1 or x[0] not in self._classes)}
+        changes = [y for name in {str(x[0]) for x in reads} for y in self._changes(name, values)]
+        return min((str(x[0]) for x in reads for y in changes if x[: len(y)] == y[: len(x)]), default="")
+
+    def _changes(self, name: str, values: Mapping[str, Any]) -> list[Access]:
+        """Return the changed parts of a variable. Compare it with its literal if it has one; otherwise read the script."""
+        is_container = isinstance(values.get(name), dict | list | set | deque)
+        writes = self._main.writes | (self._main.by_method if is_container else set())
+        in_main = [x for x in writes if x[0] == name and values.get("__name__") == "__main__"]
+        if name not in self._literals:
+            return in_main
+        literal = self._literals[name]
+        may_be_registry = isinstance(literal, dict | list) and not literal and not in_main  # other modules' imports fill it
+        return [] if may_be_registry else _differences((name,), values.get(name, literal), literal)
+
+    def _with_definitions(self, first: GlobalUses, skipped: Collection[str] = (), only_calls: bool = False) -> GlobalUses:
+        """Add the uses of each function or class that the code mentions, directly or not. `only_calls`: that it calls."""
+        total, pending, seen = GlobalUses(), [first], set[object](skipped)
+        while pending:
+            uses = pending.pop()
+            for part, found in vars(uses).items():
+                getattr(total, part).update(found)
+            names = (uses.calls if only_calls else {x[0] for x in uses.reads}) - seen
+            seen |= names
+            pending += [self._definitions[str(x)] for x in names if x in self._definitions]
+        return total
 
 
 def _differences(access: Access, value: object, literal: object) -> list[Access]:
@@ -67,41 +105,24 @@ def _differences(access: Access, value: object, literal: object) -> list[Access]
     if type(value) is dict and type(literal) is dict:
         return [x for key in {*value, *literal} for x in _differences((*access, key), value.get(key), literal.get(key))]
     with contextlib.suppress(Exception):  # a list may now contain an object, such as an array, that cannot be compared
-        if type(value) is type(literal) and value == literal:
+        if value == literal:
             return []
     return [access]
 
 
-def _is_imported(name: object, statements: list[ast.stmt]) -> bool:
-    aliases = (y for x in statements for y in ast.walk(x) if isinstance(y, ast.alias))
-    return any(name == (x.asname or x.name.partition(".")[0]) or x.name == "*" for x in aliases)
-
-
-def _literals(statements: list[ast.stmt], read: set[object]) -> Iterator[tuple[str, object]]:
+def _literals(statements: list[ast.stmt], nodes: list[ast.AST], read: set[object]) -> Iterator[tuple[str, object]]:
     """Yield the name and value of each variable that the import assigns only once, with a literal.
 
-    Skip a container that is empty, as a cache or a registry is. Also skip it if the import reads it, and so may change it.
+    `nodes`: all nodes of the statements. `read`: the names that the import reads. It might change such a container.
     """
-    names = [y for x in statements for y in ast.walk(x) if isinstance(y, ast.Name)]
+    names = [x for x in nodes if isinstance(x, ast.Name)]
     stored, mentioned = Counter(x.id for x in names if isinstance(x.ctx, ast.Store)), Counter(x.id for x in names)
     for statement in statements:
         match statement:
             case ast.Assign([ast.Name(name)], node) | ast.AnnAssign(ast.Name(name), _, node) if node and stored[name] == 1:
-                with contextlib.suppress(ValueError, TypeError):  # not a literal
-                    value = ast.literal_eval(node)
-                    if isinstance(node, ast.Constant) or (value and mentioned[name] == 1 and name not in read):
-                        yield name, value
-
-
-def _with_functions(first: GlobalUses, functions: dict[str, GlobalUses], only_calls: bool = False) -> GlobalUses:
-    """Add the uses of each function that the code mentions, directly or not. `only_calls`: of each that it calls."""
-    total, pending, left = GlobalUses(set(), set(), set()), [first], dict(functions)
-    while pending:
-        uses = pending.pop()
-        total = GlobalUses(total.reads | uses.reads, total.writes | uses.writes, total.calls | uses.calls)
-        names = uses.calls if only_calls else {x[0] for x in uses.reads}
-        pending += [left.pop(name) for name in list(left) if name in names]
-    return total
+                if isinstance(node, ast.Constant) or (mentioned[name] == 1 and name not in read):
+                    with contextlib.suppress(ValueError, TypeError):  # not a literal
+                        yield name, ast.literal_eval(node)
 
 
 def _local_names(definition: ast.AST) -> set[str]:
@@ -111,8 +132,9 @@ def _local_names(definition: ast.AST) -> set[str]:
     return bound - {name for x in nodes if isinstance(x, ast.Global) for name in x.names}
 
 
-def _uses(code: Iterable[ast.AST], local: set[str]) -> GlobalUses:
-    uses, pending = GlobalUses(set(), set(), set()), [(node, local) for node in code]
+def _uses(code: Iterable[ast.AST], local: Iterable[str] = ()) -> GlobalUses:
+    uses, outermost = GlobalUses(), set(local)
+    pending = [(node, outermost) for node in code]
     while pending:
         node, hidden = pending.pop()
         if isinstance(node, (*DEFINITIONS, ast.Lambda, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)):
@@ -122,7 +144,8 @@ def _uses(code: Iterable[ast.AST], local: set[str]) -> GlobalUses:
             uses.calls.update(access if len(access) == 1 else ())
             if len(access) > 1:  # a method may read all of its object; `get` reads one key
                 key = [x.value for x in node.args[:1] if access[-1] == "get" and isinstance(x, ast.Constant)]
-                (uses.writes if access[-1] in CHANGING_METHODS else uses.reads).add((*access[:-1], *key))
+                kind = uses.writes if access[-1] == "load_state_dict" else uses.reads
+                (uses.by_method if access[-1] in CHANGING_METHODS else kind).add((*access[:-1], *key))
                 children.remove(node.func)
         elif (access := _access(node)) and access[0] not in hidden:
             (uses.reads if isinstance(getattr(node, "ctx", None), ast.Load) else uses.writes).add(access)

@@ -332,10 +332,10 @@ class Replica:
         local = self._gathered() if self.kind == "local" else None
         if local is not None:
             self._write(self.base)
-        own = buffers.copy(self.buffers)
+        own = self.base_buffers | buffers.copy(buffers.changed(self.buffers, self.base_buffers))
         buffers.write(shown := self.base_buffers if self.kind in ("local", "served") else own, self.buffers)
         torch.clear_autocast_cache()  # if the script steps inside `autocast`, that block has copies of other weights
-        with in_eval_mode(self.models), torch.no_grad():
+        with in_eval_mode(self.models), torch.no_grad(), buffers.assigned_in_place(self.models, self.buffers):
             loss = self.evaluate(*self.models)
         torch.clear_autocast_cache()
         self.undone_buffer = self.undone_buffer or next(iter(buffers.changed(self.buffers, shown)), "")

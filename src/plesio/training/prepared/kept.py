@@ -328,9 +328,9 @@ def _mutable_parts(state: Any, path: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _fits(new: Any, old: Any) -> bool:
-    """Can the tensor or array `old` take the values of `new`? An integer would lose the fraction of a float."""
-    can_cast = torch.can_cast(new.dtype, old.dtype) if isinstance(old, Tensor) else np.can_cast(new, old.dtype, "same_kind")
-    return bool(can_cast and old.shape == new.shape)
+    """Can the tensor or array `old` take the values of `new` without a loss? An integer would lose a float's fraction."""
+    wider = torch.promote_types if isinstance(old, Tensor) else np.promote_types
+    return bool(old.shape == new.shape and (old.dtype == new.dtype or wider(old.dtype, new.dtype) == old.dtype))
 
 
 def _written_into(originals: dict[str, Any], path: str, new: Any) -> Any:

@@ -7,10 +7,11 @@ Frozen parameters are kept with the buffers, but learners send them only once; t
 
 from __future__ import annotations
 
+import contextlib
 import math
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
 from hashlib import sha256
 
@@ -118,6 +119,18 @@ def write(values: Mapping[str, Tensor], into: Mapping[str, Tensor]) -> None:
         target = into[name].detach() if isinstance(into[name], torch.nn.Parameter) else into[name].data
         if not is_same(target, value):
             target.copy_(value)
+
+
+@contextlib.contextmanager
+def assigned_in_place(models: Sequence[torch.nn.Module], buffers: Mapping[str, Tensor]) -> Iterator[None]:
+    """If the block replaces one of these buffers in a model, copy the new values into the buffer, and put it back."""
+    layers, known = (layer for model in models for layer in model.modules()), set(map(id, buffers.values()))
+    before = [(x, key, old) for x in layers for key, old in x._buffers.items() if old is not None and id(old) in known]
+    yield
+    for layer, key, old in before:
+        if (new := layer._buffers.get(key)) is not old and new is not None and new.shape == old.shape:
+            write({key: new.to(old.dtype)}, {key: old})
+            layer._buffers[key] = old
 
 
 def mean(parts: Sequence[Mapping[str, Tensor]], weights: Sequence[float]) -> dict[str, Tensor]:
