@@ -615,6 +615,25 @@ def test_each_map_frees_the_instances_of_earlier_maps_and_sets_up_its_own(client
         assert results(tmp_path / "out") == [[weight, 0]] * 8
 
 
+@pytest.mark.parametrize(
+    ("code", "kept"),
+    [
+        ("@functools.cache\ndef weight(): return 1\ndef score(x): return weight()", "the cached results of weight"),
+        ("with open(__file__) as file: W = file.read(1)\ndef score(x): return W", "the data that it loads in line 2"),
+        ("def score(x):\n    with open(__file__) as file: return file.read(1)", ""),
+    ],
+)
+def test_a_map_warns_once_if_a_worker_keeps_values_from_an_earlier_map(
+    client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str], code: str, kept: str
+) -> None:
+    (tmp_path / "keeper.py").write_text(f"import functools\n{code}")
+    source, warnings = make(tmp_path / "in.jsonl", 8), []
+    for _ in range(3):  # of three maps on two workers, two share a worker
+        map_records(f"{tmp_path}/keeper.py:score", source, tmp_path / "out", pool=client, batch=1, restart=True)
+        warnings.append(capsys.readouterr().err.count(f"before this map began, and keeps {kept}"))
+    assert warnings[0] == 0 and max(warnings) == bool(kept)
+
+
 def test_a_map_keeps_its_instance_while_another_map_begins(client: Client, tmp_path: Path) -> None:
     (tmp_path / "scorer.py").write_text(SCORER)
     score = f"{tmp_path}/scorer.py:Score"

@@ -73,6 +73,7 @@ class TasksInFlight:
         self._sizes: deque[int] = deque()  # how many batches were submitted for each of `spans`
         self._waited_s, self._patience_s = 0.0, PATIENCE_S  # for the oldest span
         self._slots = 0
+        self._has_warned = False  # of a worker's old values
         self._busy: tuple[str, ...] = ()  # see work.MapRun
         self._counted_s = -COUNT_SLOTS_S
         self._record_s = [0.0] * len(call.stages)  # for each function, the measured seconds for one record; 0: unknown
@@ -152,7 +153,10 @@ class TasksInFlight:
         for batch in ended:
             error, future, batch.future = batch.future.exception(), batch.future, None
             if error is None:
-                *results, versions = future.result()
+                *results, versions, warning = future.result()
+                if warning and not self._has_warned:
+                    self._has_warned = True
+                    say(warning)
                 work.pin(dict(self.call.stages[batch.stage].expected), versions)
                 work.pin(self.call.stages[batch.stage].versions, versions)
                 self._add_results(batch, *results)

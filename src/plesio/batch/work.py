@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from plesio import deferred, torch_modules
-from plesio.batch import records, results
+from plesio.batch import old_values, records, results
 from plesio.errors import UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS
 from plesio.pool.worker import copies, modules
@@ -48,6 +48,7 @@ class Prepared(msgspec.Struct, frozen=True):
     call: Callable[[Any], Any] | BatchedFunction
     module_names: set[str] = set()  # the function's module, and the modules that were first imported while it ran
     warning: str = ""
+    old_values: str = ""  # a warning of values that this worker has loaded before the map; other workers may have none
 
 
 class MapRun(NamedTuple):
@@ -61,8 +62,8 @@ class MapRun(NamedTuple):
 _functions = Functions()
 _installed_digest = functools.cache(modules.file_digest)  # a worker never imports an installed module again
 _prepared: dict[tuple[str, str], dict[tuple[str, bool], Prepared]] = {}  # (id, queue) of a run -> (fn, batched) -> ...
-_seen: set[str] = set()  # the ids of the runs for which this process has worked
-modules.on_unload.append(_prepared.clear)
+_seen: dict[str, set[str]] = {}  # the id of each run for which this process has worked -> the modules from before it
+modules.on_unload += (_prepared.clear, lambda: _seen.update(dict.fromkeys(_seen, set())))
 
 
 def instantiate(fn: str) -> Any:
@@ -91,10 +92,10 @@ def prepare(fn: str, batched: bool, run: MapRun) -> Prepared:
     Runs share no instance, because the files that `setup` reads may have changed.
     """
     if run.id not in _seen:  # only once, so that two runs cannot keep freeing each other's instances
-        _seen.add(run.id)
+        _seen[run.id] = modules.loaded_names()
         _free_ended(run)
     if (prepared := _prepared.get((run.id, run.queue), {}).get((fn, batched))) is None:
-        prepared = _set_up(fn, batched)
+        prepared = _set_up(fn, batched, _seen[run.id])
         _prepared.setdefault((run.id, run.queue), {})[fn, batched] = prepared
     return prepared
 
@@ -110,7 +111,7 @@ def _free_ended(run: MapRun) -> None:
             torch.cuda.empty_cache()  # other workers may share the GPU
 
 
-def _set_up(fn: str, batched: bool) -> Prepared:
+def _set_up(fn: str, batched: bool, older: set[str]) -> Prepared:
     before = modules.loaded_names()
     found = instantiate(fn)
     warning = warning_for(fn, found)
@@ -125,7 +126,7 @@ def _set_up(fn: str, batched: bool) -> Prepared:
     if inspect.iscoroutinefunction(call):
         raise UserError(f"{fn!r} is a coroutine function; give an ordinary function, which may call asyncio.run")
     names = {_functions.module_name(fn), *(modules.loaded_names() - before)}
-    return Prepared(BatchedFunction(found) if batched else found, names, warning)
+    return Prepared(BatchedFunction(found) if batched else found, names, warning, old_values.warning_for(names, older))
 
 
 def _prepare_copy(fn: str, batched: bool, run: MapRun, expected: Versions) -> tuple[Prepared, Versions]:
@@ -190,7 +191,7 @@ def apply(
     fn: str, batched: bool, form: str, batch: int, payload: Any, index: int | list[int], pinned: Versions | None = None,
     run: Sequence[Any] = (),
 ) -> list[Any]:  # fmt: skip
-    """Call the function on all records of a task. Return [results, dead records, seconds that the calls took, versions].
+    """Call the function on all records of a task. Return [results, dead records, seconds, versions, a warning or ''].
 
     The results are JSON lines, as an array of bytes. A dead record is [position in the payload, line of dead.jsonl].
     `batch`: how many records a batched function gets at once. `index`: the first record's index in the input, or a list
@@ -210,7 +211,8 @@ def apply(
     if len(out) > records.MAX_BYTES:
         raise MemoryError  # The client then submits each half of the batch as a task.
     prepared.module_names.update(modules.loaded_names() - before)
-    return [records.as_array(out), work.dead, time.monotonic() - began_s, modules.versions(prepared.module_names)]
+    took_s = time.monotonic() - began_s
+    return [records.as_array(out), work.dead, took_s, modules.versions(prepared.module_names), prepared.old_values]
 
 
 apply_next = apply
