@@ -22,12 +22,13 @@ import pytest
 import plesio
 from chaos.pool_processes import PoolProcesses
 from chaos.processes import children
-from chaos.waiting import wait_for
+from chaos.waiting import free_port, wait_for
 from plesio.batch import Progress, map_records, work
 from plesio.batch.flow import TasksInFlight, busy_maps
 from plesio.batch.inputs import Input
 from plesio.errors import TaskFailed, UserError
 from plesio.pool.client import Client
+from tests import background
 
 MAPPED = str(Path(__file__).parents[1] / "scripts" / "mapped.py")
 PLESIO = [sys.executable, "-m", "plesio"]
@@ -752,3 +753,18 @@ def test_a_retry_does_not_read_an_input_that_was_written_during_its_setup(client
     with pytest.raises(UserError, match="in.jsonl was written while"):
         map_records("math:sqrt", source, out, pool=connect, retry_failed=True)
     assert results(out) == [2.0, 3.0]
+
+
+@pytest.mark.slow
+def test_a_map_and_a_task_warn_of_a_variable_that_the_running_pool_lacks(tmp_path: Path) -> None:
+    (tmp_path / "job.py").write_text("import os\ndef factor(x): return os.environ.get('FACTOR', '1')\n")
+    (tmp_path / "app.py").write_text("import job, plesio\nwith plesio.connect() as x: x.submit(job.factor, 0).result()\n")
+    make(tmp_path / "in.jsonl", 1)
+    with background.plesio(tmp_path, f"up --workers 1 --listen 127.0.0.1:{free_port()}", "listens on", FACTOR="2"):
+        for words in ("app.py", "-m plesio map job.py:factor in.jsonl --out out --restart"):
+            for factor in "27":
+                ran = subprocess.run(
+                    [sys.executable, *words.split()], cwd=tmp_path, env=os.environ | {"FACTOR": factor},
+                    capture_output=True, text=True, timeout=120, check=True,
+                )  # fmt: skip
+                assert ("reads the environment variable FACTOR" in ran.stderr) == (factor == "7"), ran.stderr

@@ -24,6 +24,8 @@ from plesio.pool.client.functions import from_anywhere, name_of
 from plesio.pool.client.notices import say
 from plesio.pool.core import failures
 from plesio.pool.worker.copies import differing, versions_here
+from plesio.pool.worker.modules import places
+from plesio.processes import variables
 
 BATCH, PART_RECORDS = 64, 100_000
 PROGRESS_S = 0.2  # seconds between two reports of the progress
@@ -178,9 +180,15 @@ def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str
         raise
     if problem:
         raise UserError(problem)
-    if warning:
-        say(warning)
+    for text in filter(None, (warning, _variables_warning(stage.fn))):
+        say(text)
     return dict(versions)
+
+
+def _variables_warning(fn: str) -> str:
+    module = fn.rpartition(":")[0]
+    file = Path(module) if module.endswith(".py") else next(places(module, (".",)), None)
+    return variables.unseen_warning(str(file), file.read_bytes()) if file and file.is_file() else ""
 
 
 def missing_tags(client: Client, requires: dict[str, float]) -> str:

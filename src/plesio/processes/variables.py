@@ -12,12 +12,24 @@ READS = re.compile(
     rb"""|["'](\w+)["'] (?:not )?in (?:os\.)?environ|\$\{oc\.env:(\w+)"""  # the last form is Hydra's
 )
 OF_MACHINE = re.compile(r"HOME|PATH|PWD|USER|LOGNAME|HOSTNAME|SHELL|TERM|LANG|TMPDIR|(PLESIO|PYTEST|PYTHON|XDG|LC_).*")
+UNSEEN = (
+    "{} reads the environment variable {}, but the workers of the running pool do not have this program's value; "
+    "if a task needs that value, pass it as an argument, or set it for `plesio up`"
+)
+unseen: set[str] = set()  # variables with which this program was started, but not the `plesio up` that it uses
 
 
 def read_by(sources: Iterable[bytes]) -> set[str]:
     """Return the variables that these source texts read by name, without those that describe the machine."""
     names = {b"".join(groups).decode() for source in sources for groups in READS.findall(source)}
     return {name for name in names if not OF_MACHINE.fullmatch(name)}
+
+
+def unseen_warning(path: str, source: bytes) -> str:
+    """Return a warning if the file of a task's function reads one of the variables in `unseen`; otherwise ''. Only once."""
+    names = unseen & read_by([source]) if unseen else set()
+    unseen.difference_update(names)
+    return UNSEEN.format(path, ", ".join(sorted(names))) if names else ""
 
 
 def differing(pid: int) -> set[str]:

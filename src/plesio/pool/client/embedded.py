@@ -120,8 +120,11 @@ def connect(
         client = _client(pool_address, Path(folder), embedded.restart)
     except WireError as error:
         raise WireError(f"{error}; {embedded.last_log_line()}") from error
-    if embedded.host is None and (pool_now := running_pool(Path(folder))) is not None and pool_now.embedded:
-        _warn_of_variables(pool_now.pid, Path(folder))
+    if embedded.host is None and (pool_now := running_pool(Path(folder))) is not None:
+        if pool_now.embedded:
+            _warn_of_variables(pool_now.pid, Path(folder))
+        elif not context.in_slot():  # a variable that the program has set itself, as by dotenv, may be set on workers, too
+            variables.unseen = (variables.differing(pool_now.pid) & os.environ.keys()) - variables.differing(os.getpid())
     if pool_address.embedded and not context.in_slot():
         note_inherited(client.ask, str(folder))
     return client

@@ -21,6 +21,7 @@ from plesio.pool.client.arguments import refuse_task_option
 from plesio.pool.core.options import BACKOFF_S, DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe, check_type
 from plesio.pool.exceptions import class_names
 from plesio.pool.worker import command_line, context, modules, program_globals, sources
+from plesio.processes import variables
 
 ExceptionClasses = type[BaseException] | tuple[type[BaseException], ...]
 
@@ -172,7 +173,9 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
     if not file.endswith(".py") or modules.is_installed(file):
         return f"{name}:{path}", "", b""
     reloads.watch()
-    parsed = _parsed(sources.read(module, file))
+    parsed = _parsed(source := sources.read(module, file))
+    if warning := variables.unseen_warning(file, source):
+        notices.say(warning)
     if module == "__main__" or hasattr(function, "__wrapped__"):
         _check_definition(function, path, parsed.statements)
     if not context.in_slot() and (variable := parsed.changed_variable(path, vars(sys.modules[module]))):
