@@ -29,11 +29,11 @@ class HttpListener(ListeningSocket):
         if len(self._strangers) > MAX_STRANGERS:
             self._strangers = {sock: peer for sock, peer in self._strangers.items() if sock.fileno() >= 0}
         if len(self._strangers) > MAX_STRANGERS:
-            oldest = next(iter(self._strangers))
-            del self._strangers[oldest]
-            with contextlib.suppress(OSError):
-                oldest.shutdown(socket.SHUT_RDWR)
-            raise BlockingIOError  # the event loop first closes that socket, and serves the other connections
+            for oldest in list(self._strangers)[: MAX_STRANGERS // 8 + 1]:  # a pass of the event loop can be slow
+                del self._strangers[oldest]
+                with contextlib.suppress(OSError):
+                    oldest.shutdown(socket.SHUT_RDWR)
+            raise BlockingIOError  # the event loop first closes those sockets, and serves the other connections
         plain, address = super().accept()
         sock = PacedSocket(plain.family, plain.type, plain.proto, plain.detach())
         sock.pace, self._strangers[sock] = self._pace, address[:2]

@@ -8,6 +8,7 @@ import hmac
 import io
 import itertools
 import os
+import select
 import socket
 import ssl
 import struct
@@ -41,6 +42,7 @@ from plesio.training import protocol as m
 from plesio.training.learner.connection import LearnerConnection, LearnerIdentity
 from plesio.training.learner.meter import Meter
 from plesio.training.viewer import Target
+from plesio.web.listener import HttpListener
 from plesio.wire import blocking, token_file
 from plesio.wire.frames import HEADER
 from plesio.wire.handshake import Ticket
@@ -325,3 +327,17 @@ def test_a_full_disk_leaves_no_empty_token_file(tmp_path: Path, monkeypatch: pyt
         patch.setattr(os, "fdopen", lambda descriptor, mode: os.close(descriptor) or open("/dev/full", mode))  # noqa: SIM115
         token_file.read_or_create(tmp_path / "token")
     assert token_file.read_or_create(tmp_path / "token")
+
+
+def test_a_full_http_listener_makes_room_for_several_connections_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Strangers can make each pass of the event loop slow. With one place in each pass, a long backlog would hardly move."""
+    monkeypatch.setattr("plesio.web.listener.MAX_STRANGERS", 16)
+    with contextlib.ExitStack() as stack:
+        listener = stack.enter_context(HttpListener(socket.create_server(("127.0.0.1", 0), backlog=64).detach()))
+        for number in range(20):
+            stack.enter_context(socket.create_connection(listener.getsockname(), 60))
+            assert select.select([listener], [], [], 60)[0]
+            if number == 17:
+                with pytest.raises(BlockingIOError):
+                    listener.accept()
+            stack.enter_context(listener.accept()[0])
