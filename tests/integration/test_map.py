@@ -622,6 +622,7 @@ def test_each_map_frees_the_instances_of_earlier_maps_and_sets_up_its_own(client
         ("@functools.cache\ndef weight(): return 1\ndef score(x): return weight()", "the cached results of weight"),
         ("with open(__file__) as file: W = file.read(1)\ndef score(x): return W", "the data that it loads in line 2"),
         ("def score(x):\n    with open(__file__) as file: return file.read(1)", ""),
+        ("LOG = open(__file__ + '.log', 'a')\n@functools.cache\ndef f(x): return x\ndef score(x): return f(1)", ""),
     ],
 )
 def test_a_map_warns_once_if_a_worker_keeps_values_from_an_earlier_map(

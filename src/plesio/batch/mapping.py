@@ -25,6 +25,7 @@ from plesio.pool.client.notices import say
 from plesio.pool.core import failures
 from plesio.pool.worker.copies import differing, versions_here
 from plesio.pool.worker.modules import places
+from plesio.pool.worker.program_globals import FileGlobals
 from plesio.processes import variables
 
 BATCH, PART_RECORDS = 64, 100_000
@@ -186,9 +187,11 @@ def check(client: Client, call: MapCall, stage: MapStage, waiting: Callable[[str
 
 
 def _variables_warning(fn: str) -> str:
-    module = fn.rpartition(":")[0]
+    module, _, name = fn.rpartition(":")
     file = Path(module) if module.endswith(".py") else next(places(module, (".",)), None)
-    return variables.unseen_warning(str(file), file.read_bytes()) if file and file.is_file() else ""
+    if variables.unseen and file and file.is_file():
+        return variables.unseen_warning(name, FileGlobals(file.read_bytes()).code_for(name))
+    return ""
 
 
 def missing_tags(client: Client, requires: dict[str, float]) -> str:

@@ -32,7 +32,9 @@ def _kept(module: str, source: bytes) -> str:
     torch = sys.modules.get("torch")
     for name, value in tuple(getattr(sys.modules.get(module), "__dict__", {}).items()):
         if type(value) is _Cache and value.__module__ == module and value.cache_info().currsize:
-            return f"the cached results of {name}"
+            function = getattr(value.__wrapped__, "__code__", None)
+            if function and (not function.co_argcount or any(map(READS_FILE.fullmatch, function.co_names))):
+                return f"the cached results of {name}"
         if torch is not None and issubclass(type(value), torch.nn.Module):
             return f"the model in its global variable {name}"
     return f"the data that it loads in line {line}" if (line := _loading_line(source)) else ""
@@ -44,8 +46,15 @@ def _loading_line(source: bytes) -> int:
     statements = ast.parse(source).body
     guards = main_guards(statements)
     for nodes in (list(ast.walk(x)) for x in statements if x not in guards):
-        if not isinstance(nodes[0], DEFINITIONS) or any(isinstance(x, ast.Global) for x in nodes):
-            for call in (x for x in nodes if isinstance(x, ast.Call)):
-                if READS_FILE.fullmatch(getattr(call.func, "attr", None) or getattr(call.func, "id", "")):
-                    return call.lineno
+        sets_global = not isinstance(nodes[0], ast.ClassDef) and any(isinstance(x, ast.Global) for x in nodes)
+        if not isinstance(nodes[0], DEFINITIONS) or sets_global:
+            for call in (x for x in nodes if isinstance(x, ast.Call) and _reads_file(x)):
+                return call.lineno
     return 0
+
+
+def _reads_file(call: ast.Call) -> bool:
+    name = getattr(call.func, "attr", None) or getattr(call.func, "id", "")
+    arguments = (*call.args, *(x.value for x in call.keywords))
+    writes = any(isinstance(x, ast.Constant) and x.value in ("w", "a", "x", "wb", "ab", "xb") for x in arguments)
+    return READS_FILE.fullmatch(name) is not None and not writes

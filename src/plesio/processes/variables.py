@@ -25,11 +25,11 @@ def read_by(sources: Iterable[bytes]) -> set[str]:
     return {name for name in names if not OF_MACHINE.fullmatch(name)}
 
 
-def unseen_warning(path: str, source: bytes) -> str:
-    """Return a warning if the file of a task's function reads one of the variables in `unseen`; otherwise ''. Only once."""
-    names = unseen & read_by([source]) if unseen else set()
+def unseen_warning(function: str, code: bytes) -> str:
+    """Return a warning if a task's code reads a variable in `unseen`; otherwise ''. Each variable gets one warning."""
+    names = unseen & read_by([code])
     unseen.difference_update(names)
-    return UNSEEN.format(path, ", ".join(sorted(names))) if names else ""
+    return UNSEEN.format(function, ", ".join(sorted(names))) if names else ""
 
 
 def differing(pid: int) -> set[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 from typing import Any
 
 import pytest
@@ -16,7 +15,7 @@ def found(source: str, name: str = "__main__", then: str = "") -> str:
     """Run a file as the module `name`, and then the code `then`. Return the changed variable that `task` reads."""
     values: dict[str, Any] = {"__name__": name}
     exec(source + "\n" + then, values)
-    return FileGlobals(ast.parse(source).body).changed_variable("task", values)
+    return FileGlobals(source.encode()).changed_variable("task", values)
 
 
 @pytest.mark.parametrize(
@@ -49,6 +48,11 @@ def test_a_change_by_another_module_is_found_in_a_dict_unless_the_import_could_f
     assert found("X = {'a': 1}\ndict.update(X, b=2)\ndef task(key): return X[key]", "tasks") == ""
 
 
+def test_the_code_for_a_task_omits_what_only_the_program_runs() -> None:
+    source = "A = 1\ndef helper(): B\ndef task(): helper()\ndef main(): C" + MAIN + "D"
+    assert FileGlobals(source.encode()).code_for("task") == b"A = 1\ndef helper(): B\ndef task(): helper()"
+
+
 @pytest.mark.parametrize(
     "source",
     [
@@ -68,6 +72,9 @@ def test_a_change_by_another_module_is_found_in_a_dict_unless_the_import_could_f
         "X = []\nclass Job:\n    def show(self): print(X)\ndef task(): return Job()" + MAIN + "X.append(1)",
         "class X: done = 0\ndef task(): return X()" + MAIN + "X.done += 1",
         "X = 1\ndef setup():\n    global X\n    X = 2\ndef task(): return X" + MAIN + "setup()\nelse: setup()",
+        "X = set()\nclass A:\n    def __init_subclass__(c): X.add(c)\nclass B(A): pass\ndef task(): return X",
+        "X = {'a': 1}\ndef add(to): return to.update(b=2) or id\n@add(X)\ndef f(): pass\ndef task(): return X",
+        "class Lazy:\n    __class__ = property(lambda _: 1 / 0)\nX = Lazy()\ndef task(): return X",
         "X = 1\nif X: X = 2\ndef task(): return X",
     ],
 )

@@ -279,7 +279,7 @@ def test_other_names_of_a_dicts_entries_get_the_saved_values_unless_the_script_h
 @pytest.mark.parametrize("make", [torch.tensor, np.array])
 def test_a_saved_float_is_not_rounded_to_the_integer_with_which_the_script_begins(make: Any) -> None:
     assert _written_into({"/best": make(10**9)}, "/best", make(0.75)) == 0.75
-    assert _written_into({"/best": (own := make(1.0))}, "/best", make(2)) is own and own == 2
+    assert _written_into({"/best": (own := make(1.0))}, "/best", make(2.0)) is own and own == 2
 
 
 def test_tensors_in_a_tuple_get_the_saved_values_in_place() -> None:

@@ -9,6 +9,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from torch.jit._script import script as jit_script  # its public name ended with torch 2.16
 
 from plesio.training.learner.replica import Replica
 from plesio.training.synchronizer.guests import _largest_finite
@@ -113,6 +114,14 @@ def test_the_held_out_loss_is_measured_with_the_versions_buffers_and_changes_non
     assert (replica.measure_loss(), before["count"]) == (1, 2)
     assert values(replica) == before and replica.undone_buffer.endswith("sum")
     assert replica.models[0].sum.tolist() == before["sum"]
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+def test_the_held_out_loss_of_a_torchscript_module_with_buffers_is_measured() -> None:
+    model = jit_script(torch.nn.BatchNorm1d(1))
+    replica = Replica([model], [torch.optim.SGD(model.parameters())], None)
+    replica.evaluate = lambda model: model(torch.zeros(2, 1)).sum()
+    assert (replica.measure_loss(), replica.undone_buffer) == (0, "")
 
 
 def test_float8_and_empty_buffers_keep_their_dtype() -> None:

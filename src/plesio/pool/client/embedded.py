@@ -87,6 +87,7 @@ def connect(
     if not url and context.in_slot() and folder == FOLDER:
         return connect_task()
     reloads.watch()
+    variables.unseen = set()  # they describe only the newest connection
     if url and tls:
         watch(tls)
     if not url and (pool := context.pool()) is not None:

@@ -173,8 +173,8 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
     if not file.endswith(".py") or modules.is_installed(file):
         return f"{name}:{path}", "", b""
     reloads.watch()
-    parsed = _parsed(source := sources.read(module, file))
-    if warning := variables.unseen_warning(file, source):
+    parsed = _parsed(sources.read(module, file))
+    if variables.unseen and (warning := variables.unseen_warning(path, parsed.code_for(path))):
         notices.say(warning)
     if module == "__main__" or hasattr(function, "__wrapped__"):
         _check_definition(function, path, parsed.statements)
@@ -183,16 +183,9 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
     return f"{name}:{path}", modules.digest_of(sys.modules[module]), modules.helpers_of(sys.modules[module])
 
 
+_parsed = functools.lru_cache(maxsize=4)(program_globals.FileGlobals)
 modules.on_unload.append(_identify.cache_clear)
 reloads.on_reload(_identify, _identify.cache_clear)
-
-
-@functools.lru_cache(maxsize=4)
-def _parsed(source: bytes) -> program_globals.FileGlobals:
-    try:
-        return program_globals.FileGlobals(ast.parse(source).body)
-    except (SyntaxError, ValueError):  # the file was edited, which the worker reports
-        return program_globals.FileGlobals([])
 
 
 def _check_definition(function: Any, name: str, statements: list[ast.stmt]) -> None:

@@ -45,10 +45,13 @@ def main_guards(statements: Iterable[ast.stmt]) -> list[ast.If]:
 
 
 class FileGlobals:
-    """The uses of global variables in a file with these statements. One instance serves all functions of the file."""
+    """The uses of global variables in a file. One instance serves all functions of the file."""
 
-    def __init__(self, statements: list[ast.stmt]) -> None:
-        self.statements, guards = statements, main_guards(statements)
+    def __init__(self, source: bytes) -> None:
+        statements: list[ast.stmt] = []
+        with contextlib.suppress(SyntaxError, ValueError):  # the file was edited, which the worker reports
+            statements = ast.parse(source).body
+        self._source, self.statements, guards = source, statements, main_guards(statements)
         imported = [y for x in statements for y in (x.orelse if isinstance(x, ast.If) and x in guards else [x])]
         plain = [x for x in imported if not isinstance(x, DEFINITIONS)]
         self._definitions = {x.name: _uses(x.body, _local_names(x)) for x in imported if isinstance(x, DEFINITIONS)}
@@ -56,13 +59,23 @@ class FileGlobals:
         self._main = self._with_definitions(_uses([y for x in guards for y in x.body]), self._classes, only_calls=True)
         decorators = [ast.Call(y, [], []) for x in imported for y in getattr(x, "decorator_list", ())]
         at_import, decorating = _uses(plain), _uses(decorators).calls
-        indirect = self._with_definitions(GlobalUses(at_import.reads | {(x,) for x in decorating}, calls=at_import.calls))
+        arguments = _uses(y for x in decorators if isinstance(x.func, ast.Call) for y in (*x.func.args, *x.func.keywords))
+        mentioned = at_import.reads | arguments.reads | {(x,) for x in decorating}
+        indirect = self._with_definitions(GlobalUses(mentioned, calls=at_import.calls))
+        self._imported, self._used_by_import = imported, {x[0] for x in indirect.reads}
         nodes = [y for x in plain for y in ast.walk(x)]
         aliases = {x.asname or x.name.partition(".")[0] for x in nodes if isinstance(x, ast.alias)}
         can_change_any = "*" in aliases or indirect.calls & {"exec", "globals"}
         names = (at_import.changed_names() | self._classes) - indirect.changed_names() - aliases
         self._variables = set() if can_change_any else names
-        self._literals = dict(_literals(plain, nodes, {x[0] for x in indirect.reads}))
+        self._literals = dict(_literals(plain, nodes, self._used_by_import))
+
+    def code_for(self, function: str) -> bytes:
+        """Return the lines that a worker can run when it imports the file, and calls this function."""
+        reads = self._with_definitions(GlobalUses({(function.partition(".")[0],)})).reads
+        used, lines = self._used_by_import | {x[0] for x in reads}, self._source.splitlines()
+        found = (x for x in self._imported if not isinstance(x, DEFINITIONS) or x.name in used)
+        return b"\n".join(line for x in found for line in lines[x.lineno - 1 : x.end_lineno])
 
     def changed_variable(self, function: str, values: Mapping[str, Any]) -> str:
         """Return a variable that `function` reads, and that the program changes after the import; '' if none is found.
@@ -78,13 +91,13 @@ class FileGlobals:
 
     def _changes(self, name: str, values: Mapping[str, Any]) -> list[Access]:
         """Return the changed parts of a variable. Compare it with its literal if it has one; otherwise read the script."""
-        is_container = isinstance(values.get(name), dict | list | set | deque)
+        is_container = issubclass(type(values.get(name)), dict | list | set | deque)  # `isinstance` would load a lazy proxy
         writes = self._main.writes | (self._main.by_method if is_container else set())
         in_main = [x for x in writes if x[0] == name and values.get("__name__") == "__main__"]
         if name not in self._literals:
             return in_main
         literal = self._literals[name]
-        may_be_registry = isinstance(literal, dict | list) and not literal and not in_main  # other modules' imports fill it
+        may_be_registry = literal in ({}, [], set()) and not in_main  # the imports of other modules may fill it
         return [] if may_be_registry else _differences((name,), values.get(name, literal), literal)
 
     def _with_definitions(self, first: GlobalUses, skipped: Collection[str] = (), only_calls: bool = False) -> GlobalUses:

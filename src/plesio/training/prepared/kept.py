@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -329,8 +328,7 @@ def _mutable_parts(state: Any, path: str = "") -> Iterator[tuple[str, Any]]:
 
 def _fits(new: Any, old: Any) -> bool:
     """Can the tensor or array `old` take the values of `new` without a loss? An integer would lose a float's fraction."""
-    wider = torch.promote_types if isinstance(old, Tensor) else np.promote_types
-    return bool(old.shape == new.shape and (old.dtype == new.dtype or wider(old.dtype, new.dtype) == old.dtype))
+    return bool(old.shape == new.shape and old.dtype == new.dtype)
 
 
 def _written_into(originals: dict[str, Any], path: str, new: Any) -> Any:

@@ -128,7 +128,8 @@ def assigned_in_place(models: Sequence[torch.nn.Module], buffers: Mapping[str, T
     before = [(x, key, old) for x in layers for key, old in x._buffers.items() if old is not None and id(old) in known]
     yield
     for layer, key, old in before:
-        if (new := layer._buffers.get(key)) is not old and new is not None and new.shape == old.shape:
+        new = dict(layer._buffers.items()).get(key)  # a TorchScript module's buffers have no `get`
+        if new is not old and new is not None and new.shape == old.shape:
             write({key: new.to(old.dtype)}, {key: old})
             layer._buffers[key] = old
 
