@@ -166,7 +166,7 @@ class Run(StateKeeper):
         """The number of all learners' optimizer steps, divided by `learners`. It is an estimate, and learners can differ.
 
         Unlike your own counter, it survives a restart. Learners can skip or repeat numbers, but a learner that reads it in
-        every step skips no multiple of 5. So save at such steps, and after the loop. Several optimizers that step in turn
+        every step skips no multiple of 5, or warns. So save at such steps, and after the loop. Optimizers that step in turn
         count as one step. Under `plesio run`, all optimizer steps on one batch of a prepared loader also count as one.
         """
         return self.script.step if self.script is not None else (self._own_steps or Run._steps_alone)() if self.alone else 0

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
-from plesio.training.prepared.step_numbers import estimate, next_number
+from plesio.training.prepared.step_numbers import StepLag, estimate, next_number
 
 
 @pytest.mark.parametrize("speed", [0.2, 0.5, 1.0, 1.7, 3.0])
@@ -36,3 +38,20 @@ def test_a_schedule_for_the_steps_of_each_learner_is_never_exceeded(speed: float
         merged_own, merged_other = own // every * every, other // every * every
         known = max(known, estimate(merged_own + merged_other, own - merged_own, 2 * own, 2))
         assert own + other - 2 * every <= known <= 400
+
+
+@pytest.mark.parametrize(("speed", "period", "most_behind"), [(6, 50, 40), (13, 50, 80), (70, 500, 700)])
+def test_a_very_slow_learner_keeps_up_and_warns_once(speed: int, period: int, most_behind: int, capsys: Any) -> None:
+    lag, seen = StepLag(), [0]
+    for own_steps in range(1, 400):
+        seen.append(lag.next(seen[-1], own_steps * speed))
+        assert own_steps * speed - seen[-1] <= most_behind
+    assert set(range(0, seen[-1], period)) <= set(seen)
+    assert capsys.readouterr().err.count(f"each multiple of {period}.") == 1
+
+
+def test_a_learner_that_catches_up_after_each_long_round_skips_no_multiple_of_5(capsys: Any) -> None:
+    lag, seen = StepLag(), [0]
+    for own_steps in range(1, 1000):
+        seen.append(lag.next(seen[-1], own_steps + own_steps // 100 * 300))
+    assert set(range(0, seen[-1], 5)) <= set(seen) and not capsys.readouterr().err

@@ -54,6 +54,11 @@ LAST_SAVE = (
     "So a checkpoint at a multiple of {} is missing. That is harmless if the script saves after its loop; otherwise add "
     "such a save. model.safetensors in the run's folder has all steps"
 )
+FAR_BEHIND = 25  # see StepLag
+SKIPS = (
+    "this learner is so much slower than the others that its `run.step` must skip multiples of 5 to keep up. It still shows "
+    "each multiple of {}. If it is the first learner, it misses evaluations and saves at other steps"
+)
 
 
 class Iterations:
@@ -197,6 +202,30 @@ class StepsAlone:
         return self._steps
 
 
+class StepLag:
+    """Lets the step number of a very slow learner keep up. `period`: the learner skips no multiple of this number.
+
+    A merge can put any learner far behind for a while. So the period grows only if the lag keeps growing.
+    """
+
+    def __init__(self) -> None:
+        self.period = self._warned_of = 5
+        self._peak = self._rises = 0  # the largest lag, and how often it has grown, since the learner has caught up
+
+    def next(self, shown: int, reached: int) -> int:
+        """See `next_number`."""
+        if reached - shown > self._peak:
+            self._peak, self._rises = reached - shown, self._rises + 1
+            if self._rises > 2 and self._peak > FAR_BEHIND * self.period // 5:
+                self.period, self._rises = 10 * self.period, 0
+        if self.period > self._warned_of:
+            self._warned_of = self.period
+            logs.warn(SKIPS.format(self.period))
+        if (number := next_number(shown, reached, self.period)) >= reached:
+            self.period, self._peak, self._rises = 5, 0, 0
+        return number
+
+
 class StepReads:
     """The value of `run.step` in a run. `count`: after how many of its steps the script has read it."""
 
@@ -205,6 +234,7 @@ class StepReads:
         self.own_steps = -1  # of the learner, at the last read
         self.stepped: Counter[int] = Counter()  # how often each optimizer has stepped since then, outside of a loader's pass
         self._uneven = self._several = 0
+        self._lag = StepLag()
         self._lengths: set[object] = set()  # the lines that have read `len(loader)` before the first step, and never since
 
     def on_length(self, line: object, own_steps: int) -> None:
@@ -239,7 +269,7 @@ class StepReads:
     def read(self, reached: int, own_steps: int) -> None:
         """Update `shown`, because the learner has stepped. `reached`: the learners' mean number of steps."""
         passed = own_steps - self.own_steps
-        self.shown = next_number(self.shown, reached) if self.count and passed == 1 else max(self.shown, reached)
+        self.shown = self._lag.next(self.shown, reached) if self.count and passed == 1 else max(self.shown, reached)
         if self.count and 1 < passed <= LONGEST_ITERATION and 1 in self.stepped.values():
             self._uneven += 1
             if self._uneven == 2:
@@ -304,12 +334,12 @@ def estimate(merged: int, own: int, at_most: int, learners: int) -> int:
     return max(merged + own, min(merged + own * learners, at_most))
 
 
-def next_number(shown: int, reached: int) -> int:
+def next_number(shown: int, reached: int, period: int = 5) -> int:
     """Return the number of a script's next step. It follows the learners' mean number of steps, which is `reached`.
 
     `shown`: the number of the script's last step. A fast learner repeats some numbers, and a slow one skips some. But no
-    learner repeats or skips a multiple of 5.
+    learner repeats a multiple of 5, or skips a multiple of `period`.
     """
     if reached > shown:
-        return min(reached, (shown // 5 + 1) * 5)
+        return min(reached, (shown // period + 1) * period)
     return shown + 1 if shown % 5 == 0 else shown
