@@ -44,7 +44,7 @@ class Client(AsyncExecutor):
 
     A forked process may use it, too, and then gets its own connection. Unfinished futures stay with the parent.
 
-    The client closes at the end of a `with` block (in a coroutine, use `async with`). An embedded pool stops then, too.
+    A `with` block closes the client (in a coroutine, use `async with`). An embedded pool stops with its last client.
     So the client of an embedded pool first waits for its tasks, unless the block has raised an exception.
     """
 
