@@ -187,5 +187,8 @@ def test_a_transfer_that_blocks_says_so(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr("plesio.pool.transfers.remote._say", said.append)
     monkeypatch.setattr("plesio.pool.transfers.remote.SLOW_S", 0.0)
     monkeypatch.setattr(RemoteShares, "_transfer", lambda *_: wait_for(lambda: said, "the message"))
-    RemoteShares(Address("far", 7, "token"), "client", None, lambda: True).put([])
-    assert "a large value to far:7 takes over" in said[0]
+    monkeypatch.setattr("plesio.pool.transfers.remote.QUIET_S", 0.0)
+    remote = RemoteShares(Address("far", 7, "token"), "client", None, lambda: True)
+    for _ in range(2):  # a later incident is reported, too
+        remote.put([])
+        assert "a large value to far:7 takes over" in said.pop()

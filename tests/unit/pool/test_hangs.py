@@ -64,6 +64,16 @@ def test_a_hung_task_gets_a_copy_whose_result_counts(longest_s: float, deadline_
     assert results(effects) == [9] and stopped(effects) == ["a"]
 
 
+def test_each_call_of_a_finished_batch_counts_towards_the_eight_that_a_copy_needs() -> None:
+    bench = Bench("a")
+    for n in range(1, 14):
+        bench.submit(n)
+    bench.finish("a", 1, busy_s=0.001)
+    bench.finish("a", *range(2, 13), busy_s=0.01)
+    bench.slot_up("b")
+    assert runs(live(bench, 31)) == {"b": [13]}
+
+
 def test_a_slow_task_gets_no_copy_until_it_stops_writing_and_the_user_hears_of_the_copy() -> None:
     bench, effects = hung_task(), []
     for _ in range(100):
@@ -111,7 +121,7 @@ def test_a_hung_task_gets_one_copy_although_its_slot_has_not_reconnected_after_a
     bench = hung_task()
     core.recover(bench.state, bench.now_s)
     bench.slot_up("b")
-    bench.state.volatile.measurements[fn := bench.state.durable.tasks.records[task_id(1, 9)].recipe.fn] = 8
+    bench.state.volatile.measured_calls[fn := bench.state.durable.tasks.records[task_id(1, 9)].recipe.fn] = 8
     bench.state.volatile.costs_s[fn] = bench.state.volatile.longest_task_s[fn] = 0.1
     effects = []
     for _ in range(80 if copy_ends else 400):

@@ -40,7 +40,7 @@ def _overdue(state: PoolState | PoolTransaction) -> Iterator[tuple[SlotSchedule,
         fn = task.recipe.fn
         if task.recipe.timeout_s or task.recipe.yields_s or fn in volatile.concurrent:
             continue
-        if volatile.measurements.get(fn, 0) >= WELL_KNOWN and spent_s >= FACTOR * volatile.longest_task_s[fn]:
+        if volatile.measured_calls.get(fn, 0) >= WELL_KNOWN and spent_s >= FACTOR * volatile.longest_task_s[fn]:
             yield slot, task
 
 

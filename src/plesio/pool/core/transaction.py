@@ -145,6 +145,7 @@ class VolatilePool:
         self.longest_hold_s: dict[str, float] = {}  # queue -> the longest time that a client needed to settle a message
         self.receivers: dict[str, dict[str, ReceiverActivity]] = {}  # session -> queue -> activity, for connected clients
         self.measurements: dict[str, int] = {}  # function -> how often its cost was measured
+        self.measured_calls: dict[str, int] = {}  # function -> how many calls these measurements have covered
         self.not_importable: dict[tuple[str, str], tuple[int, float, str]] = {}  # (node, function) -> (task, when, error)
         # function -> node -> (how many different tasks have failed there since a success, when any attempt last failed)
         self.failure_streaks: dict[str, dict[str, tuple[int, float]]] = {}

@@ -232,6 +232,7 @@ def _measure(tx: PoolTransaction, stimulus: s.Finished) -> None:
     tx.volatile.longest_task_s[fn] = max(cost_s, tx.volatile.longest_task_s.get(fn, 0.0))
     known_s = tx.volatile.costs_s.get(fn)
     tx.volatile.measurements[fn] = tx.volatile.measurements.get(fn, 0) + 1
+    tx.volatile.measured_calls[fn] = tx.volatile.measured_calls.get(fn, 0) + n
     slot = tx.volatile.slots.get(stimulus.slot)
     if known_s is None:
         tx.volatile.costs_s[fn] = cost_s

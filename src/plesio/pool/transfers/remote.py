@@ -33,7 +33,7 @@ from plesio.wire.tls import Tls
 
 BREAKS = 20  # a transfer fails when its connection has broken this often
 SAY_S = 10.0  # after this many seconds without a connection, a transfer tells the user that it waits
-SLOW_S = 30.0  # the first transfer that takes longer than this says so
+SLOW_S, QUIET_S = 30.0, 600.0  # a transfer that takes longer than SLOW_S says so, at most once in QUIET_S
 
 
 class PoolPort(Protocol):
@@ -65,7 +65,7 @@ class RemoteShares:
         self._tls = tls
         self._ending = ending
         self._idle: list[BlockingChannel] = []
-        self._said_slow = False
+        self._quiet_until_s = 0.0
 
     def put(self, buffers: Sequence[memoryview]) -> str:
         """Upload the buffers without copying them. After a lost connection, begin again."""
@@ -139,13 +139,13 @@ class RemoteShares:
         """A thread prints the message, because one call on a lossy link can block for minutes."""
 
         def say() -> None:
-            self._said_slow, pool = True, describe(self._pool.host, self._pool.port)
+            self._quiet_until_s, pool = time.monotonic() + QUIET_S, describe(self._pool.host, self._pool.port)
             _say(f"the transfer of a large value {direction} {pool} takes over {SLOW_S:.0f} s; the link may be slow")
 
         timer = threading.Timer(SLOW_S, say)
         timer.daemon = True
         try:
-            if not self._said_slow:
+            if time.monotonic() >= self._quiet_until_s:
                 with contextlib.suppress(RuntimeError):  # a program that is ending cannot start threads
                     timer.start()
             yield
