@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import importlib
+import json
 import os
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
+from typing import Any
 
 import pytest
 
 import plesio
+from plesio.batch import map_records
 from plesio.errors import TaskFailed, UserError
 from plesio.pool.client import Client, reloads
 
@@ -37,8 +40,13 @@ FILES = {
 
 
 @pytest.fixture(scope="module")
-def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
-    with plesio.connect(folder=tmp_path_factory.mktemp("pool"), workers=1) as client:
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("pool")
+
+
+@pytest.fixture(scope="module")
+def client(folder: Path) -> Iterator[Client]:
+    with plesio.connect(folder=folder, workers=1) as client:
         yield client
 
 
@@ -81,6 +89,48 @@ def test_the_same_content_and_an_edit_of_an_unused_module_refuse_nothing(
     (tmp_path / "rated_unused.py").write_text("RATE = 22")
     assert client.submit(os._exit, 1).exception(WAIT_S) is not None
     assert client.submit(work.early).result(WAIT_S) == 1
+
+
+SETTINGS = """
+import os, pathlib, secrets
+FILE = pathlib.Path(__file__).with_name("rate.txt")
+{}
+IMPORT = secrets.token_hex()
+def rate(record=None):
+    return [RATE, IMPORT]
+"""
+READ = "RATE = int(FILE.read_text())"
+
+
+@pytest.mark.parametrize("maps", [False, True])
+@pytest.mark.parametrize(
+    ("code", "old", "new", "rates", "imports"),
+    [
+        (READ, "1", "2", [1, 2], 2),
+        (READ, "1", "1", [1, 1], 1),
+        (f"try: {READ}\nexcept OSError: RATE = 0", None, "2", [0, 2], 2),
+        ("FILE.open('a').write('0'); FILE.read_text(); RATE = 1", "1", "2", [1, 1], 1),
+    ],
+    ids=["changed", "same content", "created", "written by the import"],
+)
+def test_a_new_program_or_map_gets_the_new_content_of_a_file_that_an_import_reads(
+    client: Client, folder: Path, work: ModuleType, tmp_path: Path, maps: bool, code: str, old: str | None, new: str,
+    rates: list[int], imports: int,
+) -> None:  # fmt: skip
+    def call(text: str | None) -> Any:
+        if text is not None:
+            (tmp_path / "rate.txt").write_text(text)
+        if maps:
+            map_records(f"{module}:rate", tmp_path / "in.jsonl", tmp_path / "out", pool=client, restart=True)
+            return json.loads((tmp_path / "out/part-00000.jsonl").read_text())
+        with plesio.connect(folder=folder) as program:
+            return program.submit(importlib.import_module(module.stem).rate).result(WAIT_S)
+
+    (module := tmp_path / "rated_settings.py").write_text(SETTINGS.format(code))
+    (tmp_path / "in.jsonl").write_text("1\n")
+    importlib.invalidate_caches()
+    results = [call(old), call(new)]
+    assert [rate for rate, _ in results] == rates and len({name for _, name in results}) == imports
 
 
 def test_tasks_run_the_new_code_after_a_reload_of_a_helper(client: Client, work: ModuleType, tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ import plesio
 from chaos.pool_processes import PoolProcesses
 from chaos.processes import children
 from chaos.waiting import free_port, wait_for
-from plesio.batch import Progress, map_records, work
+from plesio.batch import AllFailed, Progress, map_records, work
 from plesio.batch.flow import TasksInFlight, busy_maps
 from plesio.batch.inputs import Input
 from plesio.errors import TaskFailed, UserError
@@ -634,6 +634,14 @@ def test_a_map_warns_once_if_a_worker_keeps_values_from_an_earlier_map(
         map_records(f"{tmp_path}/keeper.py:score", source, tmp_path / "out", pool=client, batch=1, restart=True)
         warnings.append(capsys.readouterr().err.count(f"before this map began, and keeps {kept}"))
     assert warnings[0] == 0 and max(warnings) == bool(kept)
+
+
+def test_a_map_raises_if_every_record_fails_also_when_it_is_called_again(client: Client, tmp_path: Path) -> None:
+    for _ in range(2):
+        with pytest.raises(AllFailed, match=r"every record failed; see .*dead\.jsonl") as caught:
+            map_records("math:sqrt", source := make(tmp_path / "in.jsonl", 3), tmp_path / "out", pool=client)
+        assert caught.value.summary.dead == 3
+    assert map_records("builtins:len", source, tmp_path / "out", pool=client, restart=True).dead == 0
 
 
 def test_a_map_keeps_its_instance_while_another_map_begins(client: Client, tmp_path: Path) -> None:

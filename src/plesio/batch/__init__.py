@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from plesio.batch.mapping import Progress, Summary, map_records
+from plesio.batch.mapping import AllFailed, Progress, Summary, map_records
 
-__all__ = ["Progress", "Summary", "map_records"]
+__all__ = ["AllFailed", "Progress", "Summary", "map_records"]

@@ -54,6 +54,12 @@ class Summary(msgspec.Struct, frozen=True):
     resumed_from: int  # number of records that earlier runs had completed, and that this run has not retried
 
 
+class AllFailed(PlesioError):
+    """Every record of a map has failed. The output is complete, and `summary` describes it."""
+
+    summary: Summary
+
+
 def map_records(
     fn: str | Callable[..., Any],
     input: str | Path,
@@ -77,6 +83,7 @@ def map_records(
     A call with the same arguments continues an interrupted run. A record goes to out/dead.jsonl if it is damaged, if `fn`
     raises for it, or if it ends its worker's process. Raises UserError if an argument is wrong, OutputFailed if `out` cannot
     be written, TaskFailed if a task fails for a reason other than a bad record, and WireError if the pool does not answer.
+    If every record is in out/dead.jsonl at the end, it raises `plesio.batch.AllFailed`.
 
     In the result, `records` is the number of all records, and `dead` is the number of those that have failed.
     `resumed_from` is the number of records that earlier calls had completed, and that this call has not retried.
@@ -139,6 +146,10 @@ def map_records(
     done = output.completed
     rate = (done.records - resumed_from) / seconds
     summary = Summary(done.records, done.dead, done.parts, round(seconds, 3), round(rate, 1), resumed_from)
+    if 0 < summary.dead == summary.records:
+        failed = AllFailed(f"every record failed; see {Path(out, 'dead.jsonl')}, and then pass retry_failed=True")
+        failed.summary = summary
+        raise failed
     if progress is None:
         _warn(summary, Path(out))
     return summary

@@ -97,11 +97,13 @@ def execute(pool: Callable[[], Client], as_json: bool, **options: Any) -> None:
     """Map the records, show the progress and print a summary. Ctrl-C exits with code 130 and keeps all written results."""
     import msgspec
 
-    from plesio.batch import map_records
+    from plesio.batch import AllFailed, map_records
 
     try:
         with _progress_display() as show:
             summary = map_records(pool=pool, progress=show, **options)
+    except AllFailed as error:
+        summary = error.summary
     except KeyboardInterrupt:
         say(f"stopped; finished results are in {options['out']}; run the same command again to continue")
         raise typer.Exit(130) from None

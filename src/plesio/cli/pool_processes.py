@@ -35,6 +35,7 @@ from plesio.pool.address import (
 from plesio.pool.host import PoolHost
 from plesio.pool.standby import derived, join_command, prepare, wait_for_database
 from plesio.pool.worker import context, open_files
+from plesio.pool.worker import data_files
 from plesio.pool.worker.modules import use_current_folder
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.wire import token_file as tokens
@@ -199,6 +200,7 @@ def join(
         )
     token, files = tokens.read(token_file), load(tls) if tls else None
     use_current_folder()
+    data_files.record()
     context.mark_as_worker(token)
     for module in modules:
         _import(module)

@@ -41,7 +41,7 @@ def test_a_schedule_for_the_steps_of_each_learner_is_never_exceeded(speed: float
 
 
 @pytest.mark.parametrize(("speed", "period", "most_behind"), [(6, 50, 40), (13, 50, 80), (70, 500, 700)])
-def test_a_very_slow_learner_keeps_up_and_warns_once(speed: int, period: int, most_behind: int, capsys: Any) -> None:
+def test_a_very_slow_learner_keeps_up_and_names_its_period(speed: int, period: int, most_behind: int, capsys: Any) -> None:
     lag, seen = StepLag(), [0]
     for own_steps in range(1, 400):
         seen.append(lag.next(seen[-1], own_steps * speed))

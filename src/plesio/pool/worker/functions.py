@@ -22,7 +22,7 @@ from typing import Any
 from plesio import permissions
 from plesio.errors import Stopped, UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS, CodeOrigin, Recipe, client_of
-from plesio.pool.worker import command_line, culprits, modules
+from plesio.pool.worker import command_line, culprits, data_files, modules
 from plesio.pool.worker.settings import QueuedTask
 
 CHECK_S = 0.1  # for a function that was submitted by name, a slot checks this often whether files were edited
@@ -117,7 +117,8 @@ class Functions:
             folders = modules.prefer_own_copy(module, folders)
         modules.use_folders(folders)
         modules.unload_if_edited()
-        if digest:
+        if digest:  # the program has imported the module, too, and has read the same files
+            data_files.unload_if_changed()
             self._known[item.fn] = _load(f"{module}:{path}", digest)
         if len(self._checked) >= MAX_CHECKED:
             self._checked.clear()
@@ -171,6 +172,7 @@ def refuse_during_import() -> None:
 
 def _import(name: str) -> ModuleType:
     importlib.invalidate_caches()  # the file may be new
+    data_files.record()
     try:
         _importing.module = name
         with _signals_delayed():

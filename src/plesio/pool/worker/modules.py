@@ -46,7 +46,7 @@ REPLACED = (
 
 
 class LoadedFile(NamedTuple):
-    """The file of a module when it was imported. `stamp`: see `_stamp`."""
+    """The file of a module when it was imported. `stamp`: see `stamp_of`."""
 
     path: str
     stamp: tuple[int, int]
@@ -69,7 +69,7 @@ class _RecordingLoader(SourceFileLoader):
     """Records each imported file. This loader ignores .pyc files, which miss a second edit within one second."""
 
     def get_code(self, fullname: str) -> CodeType:
-        stamp, source = _stamp(self.path), self.get_data(self.path)
+        stamp, source = stamp_of(self.path), self.get_data(self.path)
         file = LoadedFile(self.path, stamp, _digest(source), source)
         if _differs(fullname, file, task_helpers.get(plain_helpers)):  # an import inside of the task's function
             raise UserError(DIFFERS.format(self.path))
@@ -172,7 +172,7 @@ def _find_file(name: str) -> LoadedFile | None:
         path = next(map(str, places(name, user_folders())), None)
     if not isinstance(path, str) or not path.endswith(".py") or is_installed(path) or not os.path.isfile(path):
         return None
-    return LoadedFile(path, _stamp(path), _digest(source := sources.read(name, path)), source)
+    return LoadedFile(path, stamp_of(path), _digest(source := sources.read(name, path)), source)
 
 
 def note_imported() -> None:
@@ -269,7 +269,7 @@ def with_script_folder(script: str, folders: tuple[str, ...]) -> tuple[str, ...]
 def _search_first(folders: tuple[str, ...]) -> None:
     sys.path[:] = dict.fromkeys((*folders, *sys.path))
     if any(_is_hidden(name, Path(file.path), folders) for name, file in tuple(_loaded.items())):
-        _unload()
+        unload()
 
 
 def _is_hidden(name: str, file: Path, folders: tuple[str, ...]) -> bool:
@@ -286,11 +286,11 @@ def places(name: str, folders: tuple[str, ...]) -> Iterator[Path]:
 def unload_if_edited() -> None:
     """Unload the user's modules if the content of one of their files has changed."""
     files = tuple(_loaded.values())
-    if any(_stamp(file.path) != file.stamp and file_digest(file.path) != file.digest for file in files):
-        _unload()
+    if any(stamp_of(file.path) != file.stamp and file_digest(file.path) != file.digest for file in files):
+        unload()
 
 
-def _unload() -> None:
+def unload() -> None:
     """Unload the user's packages, except those with compiled extensions: Python cannot import these twice."""
     packages = {name.partition(".")[0] for name in tuple(_loaded)}
     names = [name for name in tuple(sys.modules) if name.partition(".")[0] in packages]
@@ -303,7 +303,7 @@ def _unload() -> None:
             sys.modules.pop(name, None)
             _loaded.pop(name, None)
         elif name in _loaded:  # keep the old digest, so that tasks that need the new code are refused
-            _loaded[name] = _loaded[name]._replace(stamp=_stamp(_loaded[name].path))
+            _loaded[name] = _loaded[name]._replace(stamp=stamp_of(_loaded[name].path))
     for clear in on_unload:
         clear()
 
@@ -377,7 +377,7 @@ def import_name(name: str) -> str:
     return str(Path(file).resolve()) if file else ""
 
 
-def _stamp(path: str) -> tuple[int, int]:
+def stamp_of(path: str) -> tuple[int, int]:
     """Return when a file was last changed, and its size. This is faster than reading the file."""
     try:
         status = os.stat(path)
