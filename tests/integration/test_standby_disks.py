@@ -36,6 +36,16 @@ pytestmark = pytest.mark.engines
 HELD = f"--token-file token --learners 1 {ROOT}/tests/scripts/held.py"
 AHEAD = "import time; now = time.time; time.time = lambda: now() + 2 * 86400"
 
+# A real disk cannot be remounted read-only while its files are open for writing.
+BREAKS = """
+import errno, os
+def fsync(file, real=os.fsync, flag=os.path.abspath("broken")):
+    if os.path.exists(flag):
+        raise OSError(errno.EROFS, "Read-only file system")
+    real(file)
+os.fsync = fsync
+"""
+
 
 class SmallMachine:
     """Runs a command that sees a small disk at `disk` in its folder. `setup`: Python code that runs before the command."""
@@ -126,6 +136,26 @@ def test_a_host_with_a_full_disk_and_a_wrong_clock_warns_and_takes_over(
     with plesio.connect(address, token_file=str(tmp_path / "token")) as client:
         large = os.urandom(2 << 20)
         assert client.submit("operator:add", large, b"!").result(WAIT_S) == large + b"!"
+
+
+def test_a_host_whose_disk_refuses_writes_is_no_standby_until_the_disk_works_again(
+    postgres: Postgres, tmp_path: Path, small: SmallMachine
+) -> None:
+    def last_line_on_standbys() -> str:
+        return ["", *(line for line in (tmp_path / "a.out").read_text().splitlines() if "standby" in line)][-1]
+
+    url, address = f"{postgres.url}?journal=broken", f"127.0.0.1:{free_port()}"
+    with host(tmp_path, "a", url, "joined the pool") as leader:
+        small.start(f"up --standby --store {url} --dir disk/b --workers 1 --token-file token --listen {address}", BREAKS)
+        wait_for(lambda: f"standbys of this pool: {address}" in last_line_on_standbys(), "the standby counts", WAIT_S)
+        (tmp_path / "broken").touch()
+        small.says("cannot take over the pool: a write to")
+        wait_for(lambda: "this pool has no standby" in last_line_on_standbys(), "the standby no longer counts", WAIT_S)
+        leader.send_signal(signal.SIGINT)
+        assert leader.wait(WAIT_S) == 0
+    assert "this machine leads" not in small.output.read_text()
+    (tmp_path / "broken").unlink()
+    small.says("this machine leads")
 
 
 def test_a_standby_of_a_run_with_a_full_disk_warns_and_takes_over_when_it_has_room(

@@ -94,6 +94,15 @@ def test_the_comparisons_below_the_table_count_all_repetitions() -> None:
     assert all(map(operator.lt, peer, own))
 
 
+def test_the_repetition_on_a_slow_computer_is_quoted() -> None:
+    cells = load("slow_computer/table.json")[0]["cells"]
+    times = {(x["method"], x["mbps"]): x["reached"]["seconds"] if x["reached"] else math.inf for x in cells}
+    own, alone = [times["default", mbps] for mbps in (100, 20, 5, 0)], times["script:alone", 0]
+    assert f"needed {min(own):.0f} to {max(own):.0f} s on all links, and one machine alone {alone:.0f} s" in README
+    assert f"PowerSGD needed {times['ddp:powersgd16-fp16', 100]:.0f} s at 100 Mbit/s, and more than 70 s at 20" in README
+    assert times["ddp:powersgd8-fp16", 20] > 70
+
+
 def test_the_later_runs_with_kills_are_summed_up() -> None:
     runs = [file["kills"] for file in load("readme_check/churn*.json")]
     own, peer = (100 * median(run[name]["tokens_of_twin"] for run in runs) for name in ("killed", "ddp"))

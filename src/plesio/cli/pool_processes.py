@@ -34,8 +34,7 @@ from plesio.pool.address import (
 )
 from plesio.pool.host import PoolHost
 from plesio.pool.standby import derived, join_command, prepare, wait_for_database
-from plesio.pool.worker import context, open_files
-from plesio.pool.worker import data_files
+from plesio.pool.worker import context, data_files, open_files
 from plesio.pool.worker.modules import use_current_folder
 from plesio.pool.worker.node import NodeSettings, WorkerNode
 from plesio.wire import token_file as tokens

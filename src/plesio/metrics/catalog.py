@@ -1,4 +1,4 @@
-"""All metrics, and how to compute them from the answers of a pool and the status of a run. Pure."""
+"""All metrics, and how to compute them from the answers of a pool and the status of a run. Does no I/O."""
 
 from __future__ import annotations
 

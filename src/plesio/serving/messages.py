@@ -89,7 +89,8 @@ class StreamRead(WireMessage, frozen=True):
 class RequestOutput(msgspec.Struct, frozen=True, array_like=True):
     """The next part of an answer. `data`: text, JSON or float32 vectors; after an error, its message.
 
-    `tokens`: what another replica needs to continue after this part: ids of tokens, or the checksum of a stream's item.
+    `tokens`: if this replica is lost, another one uses them to continue after this part. For a language model, they are
+        the ids of tokens. For a stream of items, they are the checksum of the item.
     `usage`: in the last part, the numbers of (prompt tokens, reused prompt tokens, generated tokens).
     """
 

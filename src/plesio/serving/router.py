@@ -115,7 +115,7 @@ class RequestRouter:
             self._waiting = sorted(entry for entry in self._waiting if entry[2] in self.requests)
 
     def read(self, id: int, size_bytes: int = 0) -> None:
-        """Record that the client has read one more item of a class's stream."""
+        """Record that the client has read one more item of a stream. The items come from a user's class that is served."""
         if (routed := self.requests.get(id)) is not None:
             routed.read += 1
             routed.read_bytes += size_bytes

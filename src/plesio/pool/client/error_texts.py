@@ -53,7 +53,7 @@ ACK_BLOCKS_LOOP = (
 
 
 def damaged_message(error: PlesioError, name: str) -> PlesioError:
-    """Add to the error of a damaged message how to drop that message. Return other errors unchanged."""
+    """If the error is about a damaged message, add advice on how to drop the message. Return other errors unchanged."""
     mend = f"To drop the damaged message, call its ack(), or run `plesio tasks cancel {name}`"
     return type(error)(f"message {name}: {error}. {mend}") if isinstance(error, ValueRefused) else error
 

@@ -1,7 +1,7 @@
 """Images: the weights of one version as bytes that a follower can map into memory, and change in place.
 
-An image consists of a head, the flat parameters, and a safetensors file with the buffers and configuration files. It names
-the frozen parameters only by their digest, because they are large and rarely change. A run's images have equal sizes.
+An image consists of a head, the flat parameters, and a safetensors file with the buffers and configuration files. Frozen
+parameters are large and rarely change, so an image has only their digest. All images of one run have the same size.
 """
 
 from __future__ import annotations

@@ -151,7 +151,7 @@ class BulkTransfer:
             self._deliver(message, payload)
 
     def _deliver(self, message: Any, payload: memoryview | None) -> None:
-        """Pass a message on. If the synchronizer has a model, stop uploading the first version: it would delay pushes."""
+        """Pass a message to `on_message`. On `VersionMade`, stop uploading version 0 of that lineage: it delays pushes."""
         id, version = self._upload
         if isinstance(message, m.VersionMade) and version == Version(message.version.lineage, 0):
             self.acknowledge([id])

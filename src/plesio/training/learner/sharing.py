@@ -241,7 +241,10 @@ def _encode(key: str, value: Any) -> bytes:
     try:
         data = values.encode(torch.as_tensor(value, device="cpu").detach().clone())
     except (TypeError, ValueError, RuntimeError) as error:
-        raise UserError(f"the shared tensor {key!r} takes a tensor or numbers, not a {type(value).__name__}") from error
+        raise UserError(
+            f"cannot convert this {type(value).__name__} to the shared tensor {key!r} ({error}); "
+            "give a tensor, a number, or lists of numbers that have equal lengths"
+        ) from error
     if len(data) > shared.TENSOR_BYTES:
         limit = f"the limit for a shared tensor is {shared.TENSOR_BYTES}"
         raise UserError(f"{key!r} needs {len(data)} bytes with its header, but {limit}; make it a buffer of the model")

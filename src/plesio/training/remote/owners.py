@@ -49,7 +49,7 @@ def claim(files: RemoteFiles, term: int) -> FolderOwner:
     """Create the file of this term. Raises UserError if another command was faster."""
     owner = FolderOwner(term, secrets.token_hex(8), socket.gethostname(), os.getpid())
     if not files.create(f"{FOLDER}/{term}", msgspec.json.encode(owner)):
-        raise UserError(f"another command has just started {files.url}; see `plesio log {files.url}`")
+        raise UserError(f"another command has just started a run in {files.url}; see `plesio log {files.url}`")
     return owner
 
 

@@ -109,7 +109,7 @@ def read_rule(data: bytes, parameters: int, sparse: Sequence[int] = ()) -> Rule:
         raise CodecError(f"the learner sent the settings of more than {MAX_OPTIMIZERS} optimizers")
     for name, groups in rule.optimizers:
         if name not in SERVED:
-            raise CodecError(f"the synchronizer cannot run optimizer {name[:40]!r}, only {', '.join(SERVED)}")
+            raise CodecError(f"the synchronizer cannot run the optimizer {name[:40]!r}; it supports {', '.join(SERVED)}")
         if not groups:
             raise CodecError("the optimizer's settings contain no parameter group")
         for group in groups:
