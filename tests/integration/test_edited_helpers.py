@@ -92,30 +92,37 @@ def test_the_same_content_and_an_edit_of_an_unused_module_refuse_nothing(
 
 
 SETTINGS = """
-import os, pathlib, secrets
-FILE = pathlib.Path(__file__).with_name("rate.txt")
+import functools, pathlib
+FILE, RATE = pathlib.Path(__file__).with_name("rate.txt"), None
+def read(): return FILE.read_text()
+def read_once():
+    global RATE
+    RATE = RATE or read()
+    return RATE
+@functools.cache
+def cached(key): return read()
 {}
-IMPORT = secrets.token_hex()
-def rate(record=None):
-    return [RATE, IMPORT]
 """
-READ = "RATE = int(FILE.read_text())"
+AT_IMPORT = "RATE = read()\ndef rate(_): return RATE"
 
 
 @pytest.mark.parametrize("maps", [False, True])
 @pytest.mark.parametrize(
-    ("code", "old", "new", "rates", "imports"),
+    ("code", "old", "result", "warns"),
     [
-        (READ, "1", "2", [1, 2], 2),
-        (READ, "1", "1", [1, 1], 1),
-        (f"try: {READ}\nexcept OSError: RATE = 0", None, "2", [0, 2], 2),
-        ("FILE.open('a').write('0'); FILE.read_text(); RATE = 1", "1", "2", [1, 1], 1),
+        (AT_IMPORT, "1", "1", True),
+        (AT_IMPORT, "2", "2", False),
+        ("try: RATE = read()\nexcept OSError: RATE = '0'\ndef rate(_): return RATE", None, "0", True),
+        ("def rate(_): return read_once()", "1", "1", True),
+        ("def rate(_): return cached(0)", "1", "1", True),
+        ("def rate(_): return read()", "1", "2", False),
+        ("read(); FILE.write_text('3')\ndef rate(_): return '4'", "1", "4", False),
     ],
-    ids=["changed", "same content", "created", "written by the import"],
+    ids=["import", "same content", "created", "global", "cache", "in each task", "written by the import"],
 )
-def test_a_new_program_or_map_gets_the_new_content_of_a_file_that_an_import_reads(
-    client: Client, folder: Path, work: ModuleType, tmp_path: Path, maps: bool, code: str, old: str | None, new: str,
-    rates: list[int], imports: int,
+def test_a_new_program_or_map_is_warned_if_a_worker_keeps_an_old_file(
+    client: Client, folder: Path, work: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str], maps: bool,
+    code: str, old: str | None, result: str, warns: bool,
 ) -> None:  # fmt: skip
     def call(text: str | None) -> Any:
         if text is not None:
@@ -124,13 +131,15 @@ def test_a_new_program_or_map_gets_the_new_content_of_a_file_that_an_import_read
             map_records(f"{module}:rate", tmp_path / "in.jsonl", tmp_path / "out", pool=client, restart=True)
             return json.loads((tmp_path / "out/part-00000.jsonl").read_text())
         with plesio.connect(folder=folder) as program:
-            return program.submit(importlib.import_module(module.stem).rate).result(WAIT_S)
+            return program.submit(importlib.import_module(module.stem).rate, 0).result(WAIT_S)
 
     (module := tmp_path / "rated_settings.py").write_text(SETTINGS.format(code))
     (tmp_path / "in.jsonl").write_text("1\n")
     importlib.invalidate_caches()
-    results = [call(old), call(new)]
-    assert [rate for rate, _ in results] == rates and len({name for _, name in results}) == imports
+    call(old)
+    assert "warning" not in capsys.readouterr().err
+    assert call("2") == result
+    assert capsys.readouterr().err.count("rate.txt has changed since a worker read it") == warns
 
 
 def test_tasks_run_the_new_code_after_a_reload_of_a_helper(client: Client, work: ModuleType, tmp_path: Path) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
@@ -18,7 +20,7 @@ from plesio.errors import UserError
 from plesio.pool.coordinator import NO_LISTS
 from plesio.serving.messages import ReplicaSettings, ReplicaStatus
 from plesio.serving.service import ModelService
-from plesio.training.followers import downloader
+from plesio.training.followers import downloader, notices
 from plesio.training.followers.access import announce
 from plesio.training.launch import run_lock
 from plesio.training.launch.supervisor import bind_pair
@@ -44,6 +46,53 @@ def test_a_forgotten_eval_gets_a_warning(run: HandRun, capsys: pytest.CaptureFix
     assert "training mode" not in capsys.readouterr().err
     run.follow(model := build())
     assert "model.1 (BatchNorm1d) is in training mode" in capsys.readouterr().err and model.training
+
+
+def test_only_a_follower_that_is_never_updated_gets_a_warning(
+    run: HandRun, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(notices, "UNUSED_S", 0.05)
+    updated, closed, _ = (run.follow(build().eval()) for _ in range(3))
+    updated.update()
+    closed.close()
+    run.step()
+    wait_for(lambda: all(thread.name != "plesio-unused" for thread in threading.enumerate()), "the end of the watch")
+    assert capsys.readouterr().err.count("the models still have version 0 of") == 1
+
+
+def test_a_plain_wait_in_a_coroutine_gets_one_warning(
+    run: HandRun, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def wait() -> None:
+        for _ in range(3):
+            weights.wait(1.0)
+
+    monkeypatch.setattr(notices, "BLOCKED_S", 0.0)
+    weights = run.follow(build().eval())
+    weights.wait(0.1)
+    assert "blocks" not in capsys.readouterr().err
+    asyncio.run(wait())
+    assert len(re.findall(r"at \S+test_follow_mistakes.py:\d+ blocks the event loop", capsys.readouterr().err)) == 1
+
+
+def test_an_async_loop_over_the_versions_lets_other_coroutines_run(run: HandRun) -> None:
+    async def collect() -> None:
+        async for version in weights:
+            await seen.put(version)
+
+    async def scenario() -> None:
+        loop = asyncio.create_task(collect())
+        for number in range(3):
+            assert await seen.get() == number
+            async with weights.pinned() as version:
+                assert version == number
+            await asyncio.to_thread(run.step)
+        await asyncio.to_thread(run.finish)
+        await loop
+
+    weights, seen = run.follow(build().eval()), asyncio.Queue[int]()
+    asyncio.run(asyncio.wait_for(scenario(), 60))
+    assert weights.finished
 
 
 def test_arguments_of_the_wrong_kind_get_their_own_advice() -> None:

@@ -85,6 +85,7 @@ stimuli = st.one_of(
     st.builds(s.Finished, slots, incarnations, some_ids, args, seconds),
     st.builds(s.Failed, slots, incarnations, ids, kinds, st.just("it"), st.integers(-1, 2)),
     st.builds(s.DeclareConcurrent, slots, incarnations, st.sampled_from(("m:f", "none"))),
+    st.builds(s.WarnOfTask, slots, ids, st.just("it")),
     st.builds(s.ReturnTasks, slots, incarnations, some_ids),
     st.builds(s.SlotLeaves, slots, incarnations),
     st.builds(

@@ -6,9 +6,9 @@ import ast
 import functools
 import re
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
-from plesio.pool.worker import modules
+from plesio.pool.worker import data_files, modules
 from plesio.pool.worker.program_globals import DEFINITIONS, main_guards
 
 READS_FILE = re.compile(r"(?!load_dotenv)(open|from_pretrained|(\w+_)?load(_\w+|txt)?|read_\w+)")
@@ -16,11 +16,12 @@ KEPT = (
     "warning: {0} was imported before this map began, and keeps {1}. If you have replaced a file that it has read, some "
     "or all results use the old file. Load files in the `setup` of a class, or restart the workers; then add --restart"
 )
-_Cache = type(functools.cache(len))
 
 
-def warning_for(names: Iterable[str], older: Collection[str]) -> str:
+def warning_for(names: Collection[str], older: Collection[str]) -> str:
     """Return a warning if these modules, or their imports, keep loaded values. `older`: the modules from before the map."""
+    if warning := data_files.warning_for(names, data_files.changed()):
+        return f"{warning}; then add --restart"
     for name, file in modules.with_imports(names).items():
         if name in older and (kept := _kept(name, file.source)):
             return KEPT.format(file.path, kept)
@@ -31,7 +32,7 @@ def _kept(module: str, source: bytes) -> str:
     """Describe a value that this module seems to keep; '' if there is none."""
     torch = sys.modules.get("torch")
     for name, value in tuple(getattr(sys.modules.get(module), "__dict__", {}).items()):
-        if type(value) is _Cache and value.__module__ == module and value.cache_info().currsize:
+        if type(value) is data_files.Cache and value.__module__ == module and value.cache_info().currsize:
             function = getattr(value.__wrapped__, "__code__", None)
             if function and (not function.co_argcount or any(map(READS_FILE.fullmatch, function.co_names))):
                 return f"the cached results of {name}"

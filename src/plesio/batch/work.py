@@ -24,7 +24,7 @@ from plesio import deferred, torch_modules
 from plesio.batch import old_values, records, results
 from plesio.errors import UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS
-from plesio.pool.worker import copies, data_files, modules
+from plesio.pool.worker import copies, modules
 from plesio.pool.worker.functions import Functions, NotImportable
 
 CHECK = f"{__name__}:check"
@@ -92,7 +92,6 @@ def prepare(fn: str, batched: bool, run: MapRun) -> Prepared:
     Runs share no instance, because the files that `setup` reads may have changed.
     """
     if run.id not in _seen:  # only once, so that two runs cannot keep freeing each other's instances
-        data_files.unload_if_changed()
         _seen[run.id] = modules.loaded_names()
         _free_ended(run)
     if (prepared := _prepared.get((run.id, run.queue), {}).get((fn, batched))) is None:

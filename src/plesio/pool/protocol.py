@@ -48,10 +48,13 @@ FROM_CLIENT = (
     s.SettleMessages, s.Publish, s.SubscribeTopic, s.Acquire, s.Release, s.AccessValue, s.AckReplies, s.RenewLeases,
     s.Refused, Query, ReleaseSegments,
 )  # fmt: skip
+FROM_SLOT = (
+    s.SlotUp, s.Finished, s.Failed, s.DeclareConcurrent, s.ReturnTasks, s.SlotLeaves, s.ReportProgress, s.WarnOfTask, Query,
+)  # fmt: skip
 MAY_SEND: dict[str, tuple[type, ...]] = {
     "client": FROM_CLIENT,
     "node": (s.NodeUp, s.SlotExited),
-    "slot": (s.SlotUp, s.Finished, s.Failed, s.DeclareConcurrent, s.ReturnTasks, s.SlotLeaves, s.ReportProgress, Query),
+    "slot": FROM_SLOT,
 }
 
 # "to": messages to the coordinator; "from": messages that the coordinator sends

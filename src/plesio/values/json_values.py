@@ -20,6 +20,7 @@ from plesio.errors import PlesioError, UserError
 from plesio.values import arrays
 
 MAX_JSON_BYTES = 16 << 20  # the maximum size of one value: its text, binary data and arrays together
+MOST_EMPTY_ROWS = 1 << 20
 BYTES, ARRAY, FLOAT = "$bytes", "$array", "$float"
 KINDS = frozenset("biufc")  # numpy's codes for the kinds of numbers that an array may contain
 _PLAIN_DTYPE = re.compile(r"[<>=|]?[A-Za-z0-9_?]{1,16}")  # other texts, such as M8[s/0], can crash numpy
@@ -132,6 +133,8 @@ def _array(fields: Any) -> Any:
         name, shape = str(fields["dtype"]), tuple(int(size) for size in fields["shape"])
         if not _PLAIN_DTYPE.fullmatch(name) or (dtype := np.dtype(name)).kind not in KINDS:
             raise ValueError(f"dtype must be a type of number such as float32, not {name[:40]!r}")
+        if 0 in shape and math.prod(shape[: shape.index(0)]) > MOST_EMPTY_ROWS:  # a loop over them might never end
+            raise ValueError(f"an array without numbers may have at most {MOST_EMPTY_ROWS:,} rows")
         return np.frombuffer(bytearray(_bytes(fields["data"])), dtype).reshape(shape)
     except (TypeError, ValueError, LookupError, OverflowError, SyntaxError) as error:
         problem = f"the key {error} is missing" if isinstance(error, KeyError) else error

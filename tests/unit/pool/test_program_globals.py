@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -46,6 +49,60 @@ def test_a_change_by_another_module_is_found_in_a_dict_unless_the_import_could_f
     assert found("X = {'a': 1}\ndef task(key): return X[key]", "tasks", then="X['b'] = 2") == "X"
     assert found("X = {}\ndef task(key): return X[key]", "tasks", then="X['b'] = 2") == ""
     assert found("X = {'a': 1}\ndict.update(X, b=2)\ndef task(key): return X[key]", "tasks") == ""
+
+
+def test_the_code_for_a_class_includes_its_bases() -> None:
+    source = b"class A:\n    def setup(self): X\nclass B(A): pass\nclass task(B): pass"
+    assert FileGlobals(source + b"\nclass C(A): Y").code_for("task") == source
+
+
+CONFIG = """
+import os, types
+DRY = bool(0)
+RATE = 1
+BLOCKED = set()
+LOW = {"a": 1, "b": 1}
+settings = types.SimpleNamespace(dry=False, name="")
+_cache = None
+def is_blocked(x): return x in BLOCKED
+def mode(): return os.environ.get("MODE")
+def unused(): return os.environ.get("OTHER")
+def cached():
+    global _cache
+    _cache = _cache or 1
+    return _cache
+"""
+
+
+@pytest.mark.parametrize(
+    ("imports", "reads", "change", "expected"),
+    [
+        ("from app import config", "config.DRY", "config.DRY = True", "DRY"),
+        ("import app.config", "app.config.RATE", "config.RATE = 2", "RATE"),
+        ("from . import config as c", "c.is_blocked(1)", "config.BLOCKED.add(1)", "BLOCKED"),
+        ("from .config import is_blocked", "is_blocked(1)", "config.BLOCKED = {1}", "BLOCKED"),
+        ("from .config import settings", "settings.dry", "config.settings.dry = True", "settings"),
+        ("from .config import LOW", "LOW['a']", "config.LOW.update(a=2)", "LOW"),
+        ("from .config import LOW", "LOW['a']", "config.LOW.update(b=2)", ""),
+        ("from .config import settings", "settings.dry", "config.settings.name = 'x'", ""),
+        ("from . import config", "config.RATE", "config.RATE = 1", ""),
+        ("from . import config", "config.mode()", "config.RATE = 2", ""),
+        ("from . import config", "config.cached()", "config._cache = 5", ""),
+        ("import sys", "sys.argv", "import sys; sys.argv = []", ""),
+    ],
+)
+def test_a_change_in_another_module_is_found(tmp_path: Path, imports: str, reads: str, change: str, expected: str) -> None:
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/__init__.py").touch()
+    (tmp_path / "app/config.py").write_text(CONFIG)
+    (tmp_path / "app/jobs.py").write_text(f"{imports}\ndef task(): return {reads}")
+    (tmp_path / "main.py").write_text(
+        f"from app import config, jobs\nfrom plesio.pool.worker.imported_globals import *{MAIN}{change}\n"
+        "print(changed_variable('app.jobs', 'task'), code_for('app.jobs', 'task'))"
+    )
+    output = subprocess.check_output([sys.executable, tmp_path / "main.py"], text=True, timeout=60)
+    assert output.partition(" ")[0] == (expected and f"app.config.{expected}")
+    assert ("MODE" in output) == ("mode" in reads) and "OTHER" not in output
 
 
 def test_the_code_for_a_task_omits_what_only_the_program_runs() -> None:

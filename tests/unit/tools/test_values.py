@@ -25,10 +25,11 @@ import torch
 from dateutil import tz
 
 from plesio.cli.submit import plain
-from plesio.errors import CannotSend, ValueRefused
+from plesio.errors import CannotSend, UserError, ValueRefused
 from plesio.pool.client.queues import MessageQueue
 from plesio.values import Ref, decode, decode_call, encode, encode_call, encoding, layout, refs, segments
 from plesio.values.encoding import INLINE_BYTES
+from plesio.values.json_values import from_json
 
 HOUR_AHEAD = timezone(timedelta(hours=1))
 NESTED = 100_000
@@ -342,6 +343,12 @@ def test_the_search_for_the_part_that_cannot_be_sent_does_not_encode_each_level_
     with pytest.raises(CannotSend, match=r"^args(\[0\]){101}\[1000\]: an int of 71 bits"):
         encode_call([value], {})
     assert len(calls) < 5 * 1100
+
+
+def test_an_empty_array_in_json_cannot_have_endless_rows() -> None:
+    assert from_json({"$array": {"dtype": "f4", "shape": [0, 1 << 30], "data": ""}}).size == 0
+    with pytest.raises(UserError, match="without numbers may have at most"):
+        from_json({"$array": {"dtype": "f4", "shape": [1 << 15, 1 << 15, 0], "data": ""}})
 
 
 def test_a_dtype_in_json_cannot_crash_its_reader() -> None:

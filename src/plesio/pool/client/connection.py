@@ -19,7 +19,7 @@ import msgspec
 
 from plesio.errors import PlesioError, TaskFailed, UserError, WireError
 from plesio.pool import protocol as m
-from plesio.pool.client import forks
+from plesio.pool.client import forks, notices
 from plesio.pool.client.consumer import MessageConsumer
 from plesio.pool.client.dial import WARN_S, Address, dial
 from plesio.pool.client.error_texts import CLOSED, IN_CALLBACK, IN_HANDLER, REWOUND, run_or_fail
@@ -27,7 +27,6 @@ from plesio.pool.client.future import in_callback
 from plesio.pool.client.last_waits import CLOSE_S, close_after_handler, wait_confirmed, wait_settled
 from plesio.pool.client.lock_calls import LockRequests
 from plesio.pool.client.map_results import cancel_abandoned
-from plesio.pool.client.notices import note_blocking, note_stranded, note_unacked, say
 from plesio.pool.client.requests import ANSWER_S, OpenRequests
 from plesio.pool.client.requirements import QUERY_NUMBER, RequirementWatch
 from plesio.pool.client.submitter import TaskSubmitter
@@ -62,7 +61,7 @@ class PoolConnection:
 
     def _begin_session(self) -> None:
         self._session = secrets.token_hex(16)
-        self.large = ClientValues(self.address, self.address.tls, self._shares, self._on_fetched, note_blocking)
+        self.large = ClientValues(self.address, self.address.tls, self._shares, self._on_fetched, notices.note_blocking)
         self.consumer = MessageConsumer(self, self._session)
         self.submitter = TaskSubmitter(self, self._session, self.large, self.consumer, self._resubmit)
         self.locks.begin_session(self._session)
@@ -189,7 +188,7 @@ class PoolConnection:
             self.check()
             if self.address.in_task and time.monotonic() - began_s > QUICK_S:
                 self.note_waiting()
-            note_blocking(time.monotonic() - began_s)
+            notices.note_blocking(time.monotonic() - began_s)
             left_s = READ_S if until_s is None else min(READ_S, until_s - time.monotonic())
             if left_s <= 0:
                 return False
@@ -265,7 +264,7 @@ class PoolConnection:
             self._heard_s = time.monotonic()
         elif time.monotonic() - self._heard_s > WARN_S:
             self._heard_s = float("inf")
-            say(f"the pool at {self.address} has not stored new tasks for {WARN_S:g} s; see its output for the reason")
+            notices.say(f"the pool at {self.address} has not stored new tasks for {WARN_S:g} s; its output has the reason")
 
     def _read(self, timeout_s: float, may_connect: bool) -> None:
         """Read and handle the pool's messages. The caller must hold `_reading`. `may_connect`: reconnect if need be."""
@@ -294,8 +293,9 @@ class PoolConnection:
             self._seen = max(self._seen, message.facts)
             if self.address.in_task:
                 context.note_seen(self._term, self._seen)
-        message = self.large.receive(message)
-        if self.submitter.receive(message) or self.consumer.receive(message) or self.locks.receive(message):
+        if self.submitter.receive(message := self.large.receive(message)) or self.consumer.receive(message):
+            return
+        if self.locks.receive(message) or notices.receive(message):
             return
         if isinstance(message, m.QueryReply) and message.number > 0:
             self.requests.receive(message)
@@ -318,7 +318,7 @@ class PoolConnection:
             return channel.close()
         self._term, self._seen = welcome.term, 0
         if welcome.rewound:
-            say(f"warning: {REWOUND.format(self.address)}")
+            notices.say(f"warning: {REWOUND.format(self.address)}")
             self.requests.forget_tasks()
             self.locks.interrupt(REWOUND.format(self.address))
         has_new_journal = welcome.rewound and self.submitter.first_term not in (0, welcome.first_term)
@@ -361,10 +361,10 @@ class PoolConnection:
         wait_confirmed(self)
         if self.is_usable and (unacked := self.consumer.requeue_all()):
             if not self.block_has_failed:
-                note_unacked(unacked)
+                notices.note_unacked(unacked)
             wait_settled(self)
         if self.address.embedded and self.is_usable and not self._must_open:
-            note_stranded(self.ask, self.block_has_failed)
+            notices.note_stranded(self.ask, self.block_has_failed)
         self.submitter.print_refusals()
         for id in () if keep_results else tuple(self.large.received):
             self.submitter.releaser(id, True)()

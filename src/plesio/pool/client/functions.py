@@ -20,7 +20,7 @@ from plesio.pool.client import notices, reloads
 from plesio.pool.client.arguments import refuse_task_option
 from plesio.pool.core.options import BACKOFF_S, DEFAULT_QUEUE, RESERVED, CodeOrigin, Recipe, check_type
 from plesio.pool.exceptions import class_names
-from plesio.pool.worker import command_line, context, modules, program_globals, sources
+from plesio.pool.worker import command_line, context, imported_globals, modules, program_globals, sources
 from plesio.processes import variables
 
 ExceptionClasses = type[BaseException] | tuple[type[BaseException], ...]
@@ -173,19 +173,23 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
     if not file.endswith(".py") or modules.is_installed(file):
         return f"{name}:{path}", "", b""
     reloads.watch()
-    parsed = _parsed(sources.read(module, file))
-    if variables.unseen and (warning := variables.unseen_warning(path, parsed.code_for(path))):
+    parsed = imported_globals.parsed(sources.read(module, file))
+    helpers = modules.helpers_of(sys.modules[module])  # this reads the files of the user's other modules
+    may_read = variables.unseen and variables.unseen & variables.read_by(x.source for x in tuple(sources.seen.values()))
+    if may_read and (warning := variables.unseen_warning(path, imported_globals.code_for(module, path))):
         notices.say(warning)
     if module == "__main__" or hasattr(function, "__wrapped__"):
         _check_definition(function, path, parsed.statements)
-    if not context.in_slot() and (variable := parsed.changed_variable(path, vars(sys.modules[module]))):
-        notices.say(program_globals.CHANGED.format(variable, path))
-    return f"{name}:{path}", modules.digest_of(sys.modules[module]), modules.helpers_of(sys.modules[module])
+    if not context.in_slot():
+        variable = parsed.changed_variable(path, vars(sys.modules[module]))
+        if variable := variable or imported_globals.changed_variable(module, path):
+            notices.say(program_globals.CHANGED.format(variable, path))
+    return f"{name}:{path}", modules.digest_of(sys.modules[module]), helpers
 
 
-_parsed = functools.lru_cache(maxsize=4)(program_globals.FileGlobals)
-modules.on_unload.append(_identify.cache_clear)
+modules.on_unload += (_identify.cache_clear, imported_globals.forget)
 reloads.on_reload(_identify, _identify.cache_clear)
+reloads.on_reload(imported_globals, imported_globals.forget)
 
 
 def _check_definition(function: Any, name: str, statements: list[ast.stmt]) -> None:

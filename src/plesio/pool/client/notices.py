@@ -14,6 +14,7 @@ from plesio.errors import PlesioError
 from plesio.pool import traces
 from plesio.pool.client import forks
 from plesio.pool.core.client_submissions import Group
+from plesio.pool.core.effects import SendWarning
 from plesio.pool.core.options import DEFAULT_QUEUE, name_of
 from plesio.pool.core.stimuli import Submit
 from plesio.pool.protocol import LEAVING
@@ -42,6 +43,14 @@ def _say_once(subject: object, text: str) -> None:
     if subject not in _said:
         _said.add(subject)
         say(text)
+
+
+def receive(message: object) -> bool:
+    """If this message from the pool is a slot's warning, print it once. Return whether it is one."""
+    if not isinstance(message, SendWarning):
+        return False
+    _say_once(message.text, message.text)
+    return True
 
 
 def note_starved(subject: str) -> None:

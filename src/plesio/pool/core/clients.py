@@ -22,7 +22,15 @@ CLIENTS_KEPT = 1024  # how many clients the pool remembers; a forgotten client g
 TOKENS_PER_S = 1_000_000  # more than a pool can grant; tokens stay below 2**53, which JavaScript needs, until the year 2255
 TOKEN_GAP = 10_000_000  # how many tokens a leader skips if its clock is behind the newest token
 BLOCK, BLOCKS = 1_000_000, 999_999  # the size and count of the blocks of task numbers; a client may pass its block's end
+MAX_WARNING = 2000  # characters
 _ORDER = attrgetter("order")
+
+
+def pass_warning(tx: PoolTransaction, stimulus: s.WarnOfTask) -> None:
+    """Send a slot's warning to the task's client, if it is connected. The warning is not journaled."""
+    slot, session = tx.volatile.slots.get(stimulus.slot), tx.durable.sessions.get(client_of(stimulus.id), "")
+    if slot is not None and stimulus.id in slot.tasks and session in tx.volatile.online:
+        tx.order(e.SendWarning(session, stimulus.text[:MAX_WARNING]))
 
 
 def start_numbers(tx: PoolTransaction, stimulus: s.StartNumbers) -> None:

@@ -141,6 +141,7 @@ _HANDLERS: dict[type, Callable[[PoolTransaction, Any], None]] = {
     s.Finished: workers.finished,
     s.Failed: workers.failed,
     s.ReportProgress: workers.report_progress,
+    s.WarnOfTask: clients.pass_warning,
     s.DeclareConcurrent: workers.declare_concurrent,
     s.ReturnTasks: workers.return_tasks,
     s.SlotLeaves: workers.slot_leaves,

@@ -66,6 +66,13 @@ class SendResults(Effect, frozen=True):
     results: tuple[bytes, ...]
 
 
+class SendWarning(Effect, frozen=True):
+    """Ask a client to print a slot's warning."""
+
+    session: str
+    text: str
+
+
 class SendFailure(Effect, frozen=True):
     """Tell a client that a task failed. `kind`: see failures.py."""
 
@@ -188,11 +195,11 @@ class StopTask(Effect, frozen=True):
 
 AnyEffect = (
     WelcomeClient | AcceptTasks | DeclineTasks | InviteRetry | SendResults | SendFailure | DeliverMessages | ConfirmSettled
-    | GrantLock | SendReply | RejectRequest | ExpireLeases | RunTasks | Revoke | Disconnect | StopTask
+    | GrantLock | SendReply | RejectRequest | ExpireLeases | RunTasks | Revoke | Disconnect | StopTask | SendWarning
 )  # fmt: skip
 TO_CLIENT = (
     WelcomeClient, AcceptTasks, DeclineTasks, InviteRetry, SendResults, SendFailure, DeliverMessages, ConfirmSettled,
-    GrantLock, SendReply, RejectRequest, ExpireLeases,
+    GrantLock, SendReply, RejectRequest, ExpireLeases, SendWarning,
 )  # fmt: skip
 # When the coordinator sends one of these, it sets `facts` to the number of facts in its journal. See clients.py.
 CONFIRMATIONS = (AcceptTasks, GrantLock, SendReply)

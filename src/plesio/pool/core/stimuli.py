@@ -199,6 +199,14 @@ class ReportProgress(Stimulus, frozen=True):
     value: bytes
 
 
+class WarnOfTask(Stimulus, frozen=True):
+    """A slot has a warning for the program that has submitted one of its tasks."""
+
+    slot: str
+    id: int
+    text: str
+
+
 class DeclareConcurrent(Stimulus, frozen=True):
     """A slot can run many tasks of this function at once: the function is a coroutine, or declared safe for threads."""
 
@@ -341,5 +349,5 @@ AnyStimulus = (
     TakeLead | ClientUp | ClientLost | Submit | AwaitTasks | AckResults | Cancel | Revive | SetQueue | RemoveQueue
     | NodeUp | NodeLost | SlotUp | SlotLost | SlotExited | Finished | Failed | DeclareConcurrent | ReturnTasks | SlotLeaves
     | TakeMessages | SettleMessages | Publish | SubscribeTopic | Acquire | Release | AccessValue | AckReplies | RenewLeases
-    | StartNumbers | ReportProgress | Refused | Tick
+    | StartNumbers | ReportProgress | WarnOfTask | Refused | Tick
 )  # fmt: skip

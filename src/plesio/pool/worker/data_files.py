@@ -1,42 +1,54 @@
-"""The files that the user's modules have read while this worker imported them, such as a configuration or weights.
+"""Notices that a file has changed whose content the user's modules keep, such as a configuration or weights.
 
-A new program reads these files anew when it imports the modules. So if one has changed, the worker does the same.
-Python reports only its own `open`, so a file that only compiled code opens is missed. The state belongs to the process.
+A worker only warns of that. A new import would give the new values to older programs, too, and many modules cannot be
+imported twice. Python reports only its own `open`, so a file that only compiled code opens is missed.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dis
 import functools
 import os
 import sys
-from types import FrameType
+from collections.abc import Iterable
+from types import CodeType, FrameType
 from typing import Any
 
 from plesio.pool.worker import modules
 
 MOST_FILES = 1000
 COMPARED_BYTES = 1 << 20  # a file up to this size has not changed if it was written again with the same content
-SYSTEM = ("/proc/", "/sys/", "/dev/")
+CHANGED = (
+    "warning: {} has changed since a worker read it for {}, so some or all results may come from its old content; "
+    "restart the workers, or read the file in each task"
+)
+Cache = type(functools.cache(len))
 
-_read: dict[str, tuple[tuple[int, int], str]] = {}  # path -> its stamp and its digest, which is '' for a large file
-_written: set[str] = set()  # the files that an import writes; otherwise each import would cause the next one
-modules.on_unload += (_read.clear, _written.clear)
+# (the module that keeps the content, the file's path) -> the file's stamp, and its digest, which is '' for a large file
+_read: dict[tuple[str, str], tuple[tuple[int, int], str]] = {}
+modules.on_unload.append(_read.clear)
 
 
 @functools.cache
 def record() -> None:
-    """From now on, record the files that the top level of a user's module reads. Idempotent."""
+    """From now on, record the files that the user's modules read and keep. Idempotent."""
     sys.addaudithook(_on_event)
 
 
-def unload_if_changed() -> None:
-    """Unload the user's modules if one of the recorded files has changed, and say so in the worker's log."""
-    for path, (stamp, digest) in tuple(_read.items()):
-        if path not in _written and modules.stamp_of(path) != stamp and (not digest or _digest(path) != digest):
-            with contextlib.suppress(OSError):  # the disk of the log may be full
-                print(f"plesio: {path} has changed, so this worker imports your modules again", file=sys.stderr)
-            return modules.unload()
+def changed() -> dict[str, str]:
+    """Return module -> path for the recorded files that have changed. A deleted file does not count."""
+    return {
+        module: path
+        for (module, path), (stamp, digest) in tuple(_read.items())
+        if modules.stamp_of(path) != stamp and os.path.exists(path) and (not digest or _digest(path) != digest)
+    }
+
+
+def warning_for(names: Iterable[str], paths: dict[str, str]) -> str:
+    """Return a warning if these modules, or their imports, keep an old file. `paths`: a result of `changed`."""
+    files = modules.with_imports(names).items() if paths else ()
+    return next((CHANGED.format(paths[x], file.path) for x, file in files if (x, paths.get(x)) in _read), "")
 
 
 def _on_event(event: str, args: tuple[Any, ...]) -> None:
@@ -47,25 +59,39 @@ def _on_event(event: str, args: tuple[Any, ...]) -> None:
 
 
 def _note(name: Any, writes: bool) -> None:
-    if len(_read) + len(_written) >= MOST_FILES or not _is_importing():
+    if not (module := _keeper(sys._getframe(1).f_back)):
         return
     with contextlib.suppress(OSError, ValueError):  # the module's own call reports the error
         path = os.path.abspath(os.fsdecode(name))
-        if path.startswith(SYSTEM) or path.endswith((".py", ".pyc")) or modules.is_installed(path):
-            return
-        if writes:
-            _written.add(path)
-        elif path not in _read and (os.path.isfile(path) or not os.path.exists(path)):
-            _read[path] = (stamp := modules.stamp_of(path)), ""  # first, because `_digest` opens the file, too
-            _read[path] = stamp, _digest(path)
+        if writes:  # the other workers do the same, so the file changes all the time
+            _read.pop((module, path), None)
+        elif len(_read) < MOST_FILES and _is_data(path):
+            _read[module, path] = modules.stamp_of(path), _digest(path)
 
 
-def _is_importing() -> bool:
-    """Is the innermost import of this thread that of a user's module?"""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code.co_name != "<module>":
+def _is_data(path: str) -> bool:
+    is_system = path.startswith(("/proc/", "/sys/")) or modules.is_installed(path)
+    return not is_system and (os.path.isfile(path) or not os.path.exists(path))
+
+
+def _keeper(frame: FrameType | None) -> str:
+    """Return the user's module that will keep what this frame reads; '' if the content does not seem to be kept."""
+    names = modules.loaded_names()
+    while frame is not None and frame.f_globals is not globals():  # `_digest` opens files, too
+        code, values = frame.f_code, frame.f_globals
+        if values.get("__name__") in names:
+            sets_first = any(values.get(name) is None for name in _stored_globals(code))  # as in `if MODEL is None:`
+            if code.co_name == "<module>" or sets_first or type(values.get(code.co_qualname)) is Cache:
+                return str(values["__name__"])
+        elif code.co_filename.startswith("<frozen importlib"):  # Python reads code, or imports an installed package
+            break
         frame = frame.f_back
-    return frame is not None and frame.f_globals.get("__name__") in modules.loaded_names()
+    return ""
+
+
+@functools.lru_cache(maxsize=1024)
+def _stored_globals(code: CodeType) -> list[str]:
+    return [x.argval for x in dis.get_instructions(code) if x.opname == "STORE_GLOBAL"]
 
 
 def _digest(path: str) -> str:

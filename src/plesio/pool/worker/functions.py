@@ -57,6 +57,8 @@ class Functions:
         self._checked: dict[tuple[int, str, CodeOrigin], tuple[str, ...]] = {}  # (client, function, origin) -> folders
         self._matched: dict[bytes, int] = {}  # helpers -> how many modules were loaded when they last matched
         self._checked_s = 0.0
+        self._old_files: dict[int, dict[str, str]] = {}  # client -> `data_files.changed()` at its first task here
+        self.warn: Callable[[int, str], None] = lambda id, text: None  # sends a warning to the program of a task
         self._last_origin, self._last_id = CodeOrigin(), 0  # of the last task for which `select_code` succeeded
         modules.on_unload += (self._known.clear, self._checked.clear, self._matched.clear)
 
@@ -117,12 +119,24 @@ class Functions:
             folders = modules.prefer_own_copy(module, folders)
         modules.use_folders(folders)
         modules.unload_if_edited()
-        if digest:  # the program has imported the module, too, and has read the same files
-            data_files.unload_if_changed()
+        if digest:
             self._known[item.fn] = _load(f"{module}:{path}", digest)
         if len(self._checked) >= MAX_CHECKED:
             self._checked.clear()
         self._checked[key] = folders
+        if item.id and not item.fn.startswith("plesio."):
+            self._check_data_files(item, f"{module}:{path}")
+
+    def _check_data_files(self, item: QueuedTask, name: str) -> None:
+        """Warn a program if its function keeps the content of a file that had changed before the program's first task."""
+        if (paths := self._old_files.get(client := client_of(item.id))) is None:
+            if len(self._old_files) >= MAX_CHECKED:
+                self._old_files.clear()
+            paths = self._old_files[client] = data_files.changed()
+        if paths:
+            self.get(item.fn)  # this raises NotImportable for any error of the import
+            if warning := data_files.warning_for([self.module_name(name)], paths):
+                self.warn(item.id, warning)
 
     def get(self, name: str) -> Callable[..., Any]:
         """Return the function with this name, and import it on first use. Raises NotImportable if that fails."""

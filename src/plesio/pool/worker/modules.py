@@ -14,6 +14,7 @@ import ast
 import builtins
 import contextlib
 import functools
+import gc
 import hashlib
 import importlib.util
 import inspect
@@ -269,7 +270,7 @@ def with_script_folder(script: str, folders: tuple[str, ...]) -> tuple[str, ...]
 def _search_first(folders: tuple[str, ...]) -> None:
     sys.path[:] = dict.fromkeys((*folders, *sys.path))
     if any(_is_hidden(name, Path(file.path), folders) for name, file in tuple(_loaded.items())):
-        unload()
+        _unload()
 
 
 def _is_hidden(name: str, file: Path, folders: tuple[str, ...]) -> bool:
@@ -287,10 +288,11 @@ def unload_if_edited() -> None:
     """Unload the user's modules if the content of one of their files has changed."""
     files = tuple(_loaded.values())
     if any(stamp_of(file.path) != file.stamp and file_digest(file.path) != file.digest for file in files):
-        unload()
+        _unload()
+        gc.collect()  # a module's functions refer to its variables, which may hold a large model
 
 
-def unload() -> None:
+def _unload() -> None:
     """Unload the user's packages, except those with compiled extensions: Python cannot import these twice."""
     packages = {name.partition(".")[0] for name in tuple(_loaded)}
     names = [name for name in tuple(sys.modules) if name.partition(".")[0] in packages]

@@ -1,12 +1,13 @@
 """Finds global variables that a program changes, and that its task reads. A worker has only their values from the import.
 
-The search reads only the file of the task's function. It prefers a missed variable to a false warning.
+The search reads one file; `imported_globals` combines several. It prefers a missed variable to a false warning.
 """
 
 from __future__ import annotations
 
 import ast
 import contextlib
+import functools
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -27,12 +28,14 @@ class GlobalUses:
     """What a piece of code does with global variables.
 
     `calls`: the names that it calls. `by_method`: the objects of which it calls one of the CHANGING_METHODS.
+    `methods`: the attributes that it calls, such as a function of an imported module.
     """
 
     reads: set[Access] = field(default_factory=set)
     writes: set[Access] = field(default_factory=set)
     by_method: set[Access] = field(default_factory=set)
     calls: set[object] = field(default_factory=set)
+    methods: set[Access] = field(default_factory=set)
 
     def changed_names(self) -> set[object]:
         return {x[0] for x in self.writes | self.by_method}
@@ -55,6 +58,7 @@ class FileGlobals:
         imported = [y for x in statements for y in (x.orelse if isinstance(x, ast.If) and x in guards else [x])]
         plain = [x for x in imported if not isinstance(x, DEFINITIONS)]
         self._definitions = {x.name: _uses(x.body, _local_names(x)) for x in imported if isinstance(x, DEFINITIONS)}
+        self._bases = {x.name: _uses(x.bases).reads for x in imported if isinstance(x, ast.ClassDef)}
         self._classes = {x.name for x in imported if isinstance(x, ast.ClassDef)}
         self._main = self._with_definitions(_uses([y for x in guards for y in x.body]), self._classes, only_calls=True)
         decorators = [ast.Call(y, [], []) for x in imported for y in getattr(x, "decorator_list", ())]
@@ -68,23 +72,55 @@ class FileGlobals:
         can_change_any = "*" in aliases or indirect.calls & {"exec", "globals"}
         names = (at_import.changed_names() | self._classes) - indirect.changed_names() - aliases
         self._variables = set() if can_change_any else names
-        self._literals = dict(_literals(plain, nodes, self._used_by_import))
+        self._literals, self._at_import = dict(_literals(plain, nodes, self._used_by_import)), at_import
+
+    @functools.cached_property
+    def imports(self) -> dict[object, tuple[str, ...]]:
+        """For each imported name: the module, which may be relative, followed by the name in that module, if any."""
+        found: dict[object, tuple[str, ...]] = {}
+        for node in (y for x in self.statements for y in ast.walk(x)):
+            if isinstance(node, ast.ImportFrom):
+                found |= {x.asname or x.name: ("." * node.level + (node.module or ""), x.name) for x in node.names}
+            elif isinstance(node, ast.Import):
+                found |= {x.asname or (top := x.name.partition(".")[0]): (x.name if x.asname else top,) for x in node.names}
+        return found
+
+    def program(self, with_import: bool) -> GlobalUses:
+        """Return what the file does under its main guard. `with_import`: add what it does outside of that guard."""
+        parts = (self._main, self._at_import) if with_import else (self._main,)
+        total = GlobalUses(*(set().union(*sets) for sets in zip(*(vars(x).values() for x in parts), strict=True)))
+        return self._with_definitions(total, self._classes, only_calls=True)
+
+    def used_by(self, function: str) -> GlobalUses:
+        """Return what a function does, together with the file's functions that it mentions."""
+        return self._with_definitions(GlobalUses({(own := function.partition(".")[0],)}), self._classes - {own})
+
+    def differences(self, name: str, values: Mapping[str, Any]) -> list[Access] | None:
+        """Return the parts of a variable that differ from its literal; None if it has no literal."""
+        if name not in self._literals:
+            return None
+        return _differences((name,), values.get(name, self._literals[name]), self._literals[name])
 
     def code_for(self, function: str) -> bytes:
         """Return the lines that a worker can run when it imports the file, and calls this function."""
-        reads = self._with_definitions(GlobalUses({(function.partition(".")[0],)})).reads
+        reads: set[Access] = {(function.partition(".")[0],)}
+        while reads != (reads := self._with_definitions(GlobalUses(reads)).reads | self._bases_of(reads)):
+            pass
         used, lines = self._used_by_import | {x[0] for x in reads}, self._source.splitlines()
         found = (x for x in self._imported if not isinstance(x, DEFINITIONS) or x.name in used)
         return b"\n".join(line for x in found for line in lines[x.lineno - 1 : x.end_lineno])
+
+    def _bases_of(self, reads: set[Access]) -> set[Access]:
+        return {base for x in reads for base in self._bases.get(str(x[0]), ())}
 
     def changed_variable(self, function: str, values: Mapping[str, Any]) -> str:
         """Return a variable that `function` reads, and that the program changes after the import; '' if none is found.
 
         `values`: the module's global variables in this program.
         """
-        start = GlobalUses({(own := function.partition(".")[0],)})
+        start = GlobalUses({(function.partition(".")[0],)})
         variables = self._variables - self._with_definitions(start).changed_names()
-        reads = self._with_definitions(start, self._classes - {own}).reads
+        reads = self.used_by(function).reads
         reads = {x for x in reads if x[0] in variables and (len(x) > 1 or x[0] not in self._classes)}
         changes = [y for name in {str(x[0]) for x in reads} for y in self._changes(name, values)]
         return min((str(x[0]) for x in reads for y in changes if x[: len(y)] == y[: len(x)]), default="")
@@ -94,11 +130,10 @@ class FileGlobals:
         is_container = issubclass(type(values.get(name)), dict | list | set | deque)  # `isinstance` would load a lazy proxy
         writes = self._main.writes | (self._main.by_method if is_container else set())
         in_main = [x for x in writes if x[0] == name and values.get("__name__") == "__main__"]
-        if name not in self._literals:
+        if (differing := self.differences(name, values)) is None:
             return in_main
-        literal = self._literals[name]
-        may_be_registry = literal in ({}, [], set()) and not in_main  # the imports of other modules may fill it
-        return [] if may_be_registry else _differences((name,), values.get(name, literal), literal)
+        may_be_registry = self._literals[name] in ({}, [], set()) and not in_main  # other modules' imports may fill it
+        return [] if may_be_registry else differing
 
     def _with_definitions(self, first: GlobalUses, skipped: Collection[str] = (), only_calls: bool = False) -> GlobalUses:
         """Add the uses of each function or class that the code mentions, directly or not. `only_calls`: that it calls."""
@@ -159,6 +194,7 @@ def _uses(code: Iterable[ast.AST], local: Iterable[str] = ()) -> GlobalUses:
                 key = [x.value for x in node.args[:1] if access[-1] == "get" and isinstance(x, ast.Constant)]
                 kind = uses.writes if access[-1] == "load_state_dict" else uses.reads
                 (uses.by_method if access[-1] in CHANGING_METHODS else kind).add((*access[:-1], *key))
+                uses.methods.add(access)
                 children.remove(node.func)
         elif (access := _access(node)) and access[0] not in hidden:
             (uses.reads if isinstance(getattr(node, "ctx", None), ast.Load) else uses.writes).add(access)

@@ -90,6 +90,7 @@ class WorkerSlot:
             modules.use_current_folder()
         command_line.watch()
         context.on_progress = self._add_progress
+        self.functions.warn = lambda id, text: self.send(s.WarnOfTask(self.settings.slot, id, text))
         leftovers.watch_folder(lambda: self.current != 0)
         handle_sigterm(self._on_term)
         signal.signal(signal.SIGUSR1, self._on_stop)
@@ -208,13 +209,11 @@ class WorkerSlot:
                 with contextlib.suppress(NotImportable):  # the task reports this when it gets a slot
                     self.functions.select_code(example := QueuedTask(0, order.fn, 0.0, b"", (), 0, origin=order.origin))
                     self.is_concurrent(example)
-            attempt, yields, origin, depth = order.attempt, order.yields, order.origin, order.depth
+            options = order.attempt, order.yields, order.origin, order.depth
             inputs = order.inputs or ((),) * len(order.ids)
             for id, args, needs in zip(order.ids, order.args, inputs, strict=True):
                 if id not in known and id != self.current:
-                    self.queue.append(
-                        QueuedTask(id, order.fn, order.timeout_s, args, needs, attempt, yields, origin, depth)
-                    )
+                    self.queue.append(QueuedTask(id, order.fn, order.timeout_s, args, needs, *options))
 
     def _return_tasks(self, ids: tuple[int, ...], requeued: bool = False) -> None:
         """Drop these tasks: cancel running coroutines, and return queued tasks to the pool unless `requeued` is true."""

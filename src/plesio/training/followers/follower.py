@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 import os
-import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,6 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from plesio import torch_modules
-from plesio.core.refusals import as_note
 from plesio.errors import AccessRefused, UserError, WireError
 from plesio.processes import logs
 from plesio.records import Version
@@ -27,6 +26,7 @@ from plesio.training.followers import messages as m
 from plesio.training.followers.access import FollowedRun, start_of
 from plesio.training.followers.downloader import FROZEN, MISSED, REPLACED, TROUBLE, Downloader
 from plesio.training.followers.images import WeightsImage
+from plesio.training.followers.notices import SAY_S, BlockedLoop, pauses, say, warn_if_unused
 from plesio.training.followers.shared import SharedWeights, private_root
 from plesio.training.learner.meter import LoggedValues, named_values
 from plesio.training.reports import follower_values
@@ -37,7 +37,6 @@ from plesio.training.tensors.models import FILE, config_names, model_files, with
 from plesio.wire import blocking
 from plesio.wire import token_file as tokens
 
-SAY_S = 5.0  # after waiting this long, a follower prints the reason
 LOOK_S = 1.0  # the least time between two looks at the run's folder
 RECEIPT_S = 5.0
 FORKED = (
@@ -51,7 +50,7 @@ class Follower:
 
     A background thread downloads. The models change only in `update`, and keep their weights while the run cannot be
     reached. `for version in follower:` waits for each new version and updates the models, until the run is finished
-    or the follower is closed.
+    or the follower is closed. In a coroutine, write `async for`.
     """
 
     def __init__(
@@ -71,7 +70,8 @@ class Follower:
         self._gate, self._updating = loading.StepGate(), threading.Lock()
         self._pid = os.getpid()
         self._look_s = 0.0  # when `_warn_if_replaced` reads the folder next
-        self._close = weakref.finalize(self, _stop, downloader, self._pid)
+        self._blocked, self._used = BlockedLoop(), threading.Event()  # see `warn_if_unused`
+        self._close = weakref.finalize(self, _stop, downloader, self._pid, self._used)
         logs.hide_closed_at_exit()
 
     @property
@@ -121,6 +121,8 @@ class Follower:
         If no version of that kind has arrived yet, the call waits for one. After ModelMismatch, the models are unchanged.
         """
         stream = self._stream(committed)
+        if self._source is not None:  # the first call comes from `follow`
+            self._used.set()
         self._warn_if_replaced()
         with self._gate.holding(self._updating):
             before = self._label
@@ -139,8 +141,17 @@ class Follower:
         Return False after `timeout_s` seconds, or if the run is finished and no further version will arrive.
         """
         stream = self._stream(committed)
-        _wait_until(lambda: self._has_news(stream) or self.finished, timeout_s, self._reason)
+        for pause_s in pauses(lambda: self._has_news(stream) or self.finished, timeout_s, self._reason):
+            self._blocked.add(pause_s)
+            time.sleep(pause_s)
         return self._has_news(stream) and not self._label.final
+
+    async def wait_async(self, timeout_s: float | None = None, committed: bool | None = None) -> bool:
+        """Do what `wait` does, in a coroutine. Afterwards, call `await asyncio.to_thread(follower.update)`."""
+        stream = self._stream(committed)
+        for pause_s in pauses(lambda: self._has_news(stream) or self.finished, timeout_s, self._reason):
+            await asyncio.sleep(pause_s)
+        return self.wait(0, committed)
 
     def pinned(self) -> loading.Pin:
         """Keep the models at one version during a `with` block, and yield its number. Other threads' updates wait.
@@ -172,7 +183,7 @@ class Follower:
                 link.receive_frame(memoryview(bytearray()))
         except (OSError, WireError, AccessRefused) as error:
             why = "the run has ended" if self._label.final else error
-            _say(f"the report of {self._run.name} lacks {logged.newest} of version {self.version}: {why}")
+            say(f"the report of {self._run.name} lacks {logged.newest} of version {self.version}: {why}")
             return False
         return True
 
@@ -196,15 +207,29 @@ class Follower:
     def __iter__(self) -> Iterator[int]:
         self.update()
         yield self.version
-        try:
+        with self._until_closed():
             while self.wait():
                 self.update()
                 yield self.version
+
+    async def __aiter__(self) -> AsyncIterator[int]:
+        await asyncio.to_thread(self.update)
+        yield self.version
+        with self._until_closed():
+            while await self.wait_async():
+                await asyncio.to_thread(self.update)
+                yield self.version
+
+    @contextlib.contextmanager
+    def _until_closed(self) -> Iterator[None]:
+        """End a loop over the versions without an error if the follower is closed. Otherwise say what is missing."""
+        try:
+            yield
         except UserError:
             if self._close.alive:
                 raise
         if self._close.alive and self.trouble:
-            _say(self.trouble)
+            say(self.trouble)
 
     def _stream(self, committed: bool | None) -> m.Stream:
         self._check()
@@ -227,7 +252,7 @@ class Follower:
             with contextlib.suppress(OSError, UserError):  # a finished follower needs no readable folder
                 if self.replaced:
                     self._look_s = math.inf
-                    _say(f"warning: the models have the weights of an earlier run, because {self._run.name} {REPLACED}")
+                    say(f"warning: the models have the weights of an earlier run, because {self._run.name} {REPLACED}")
 
     def _has_news(self, stream: m.Stream) -> bool:
         self._check()
@@ -248,7 +273,8 @@ class Follower:
             missed, label = self._shared.head(MISSED), self._shared.label(stream)  # the file can vanish again at once
             return bool(missed or label is not None)
 
-        _wait_until(is_decided, self._timeout_s, self._reason)
+        for pause_s in pauses(is_decided, self._timeout_s, self._reason):
+            time.sleep(pause_s)
         if label is None:
             why = self.trouble or "it has no version yet, or the link is slow"
             raise UserError(f"no weights of {self._run.name} arrived: {why}; check the run, or raise timeout_s")
@@ -282,7 +308,7 @@ class Follower:
                 config.problem_type = kind
             self._label, self._frozen, self._tensors = label, frozen, {} if self._models else tensors
 
-        with self._gate.update(SAY_S, _say):
+        with self._gate.update(SAY_S, say):
             try:
                 switch()
             except BaseException:  # Ctrl-C or a cancelled task must not leave half a version in the model
@@ -290,25 +316,13 @@ class Follower:
                 raise
 
 
-def _stop(downloader: Downloader, pid: int) -> None:
+def _stop(downloader: Downloader, pid: int, used: threading.Event) -> None:
     if pid == os.getpid():
+        used.set()
         downloader.stopping.set()
         if downloader.is_alive() and downloader is not threading.current_thread():
             downloader.join()
         downloader.shared.close()
-
-
-def _say(text: str) -> None:
-    print(as_note(text), file=sys.stderr, flush=True)
-
-
-def _wait_until(done: Callable[[], object], timeout_s: float | None, reason: Callable[[], str]) -> None:
-    """Return when `done` returns true, or after the timeout. After SAY_S, print the reason whenever it changes."""
-    began_s, said = time.monotonic(), ""
-    while not done() and (waited_s := time.monotonic() - began_s) < (math.inf if timeout_s is None else timeout_s):
-        if waited_s > SAY_S and said != (text := reason()):
-            _say(said := text)
-        time.sleep(min(0.05, 0.001 + waited_s / 8))
 
 
 def _check_arguments(run: object, models: tuple[object, ...]) -> None:
@@ -325,14 +339,14 @@ def _check_arguments(run: object, models: tuple[object, ...]) -> None:
             raise UserError(f"plesio.follow needs models, but got a {type(model).__name__}; {mend}")
     named = {"model" if len(models) == 1 else f"models[{index}]": model for index, model in enumerate(models)}
     if warning := torch_modules.mode_warning(named):
-        _say(f"{warning}, and before plesio.follow")
+        say(f"{warning}, and before plesio.follow")
 
 
 def follow(
     run: str | os.PathLike[str], *models: torch.nn.Module, token: str = "", token_file: str | Path | None = None,
     tls: str | None = None, committed: bool = False, timeout_s: float | None = 600.0,
 ) -> Follower:  # fmt: skip
-    """Load the newest version of a run into a model, and return a Follower that keeps the model up to date.
+    """Load the newest version of a run into a model, and return a Follower. Its `update` loads later versions.
 
     `run`: the run's folder, or its HOST:PORT. `models`: in the order of `run.prepare`; on any device, with any float type.
     To skip one of the run's models, pass `nn.Identity()` in its place.
@@ -346,7 +360,8 @@ def follow(
     _check_arguments(run, models)
     followed = FollowedRun(os.fspath(run), tokens.read(Path(token_file)) if token_file else token.strip(), tls)
     waiting = f"waiting for a run to begin in the folder {followed.folder}"
-    _wait_until(followed.has_begun, timeout_s, lambda: waiting + followed.guess())
+    for pause_s in pauses(followed.has_begun, timeout_s, lambda: waiting + followed.guess()):
+        time.sleep(pause_s)
     if not (identity := followed.identity()):
         raise UserError(f"{followed.folder} contains no run; name a run's folder or its HOST:PORT{followed.guess()}")
     shared = SharedWeights(private_root(), identity)
@@ -354,8 +369,11 @@ def follow(
     with contextlib.ExitStack() as stack:
         follower = stack.enter_context(Follower(downloader, models, committed, timeout_s))
         shared.open()
-        shared.want("committed" if committed else "newest")
+        stream = follower._stream(None)
         downloader.start()
         follower.update()
+        if not follower._label.final:
+            watched = follower._used, shared, stream, follower._label, followed.name
+            threading.Thread(target=warn_if_unused, args=watched, name="plesio-unused", daemon=True).start()
         stack.pop_all()
     return follower
