@@ -310,7 +310,7 @@ class PreparedLoader(LoaderProxy):
                     yield batch
                     if self._script.learners > 1 and self._script.activity != before:
                         self._order.check_index()
-                        self._overshoot.check()
+                        self._overshoot.check(self.pass_number)
                     if not self._script.replaying:
                         position.after_batch(self._number, steps, self._script.own_steps)
                 if not self.trains and self._script.activity == before:

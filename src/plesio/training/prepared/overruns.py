@@ -93,11 +93,12 @@ class ScheduleOvershoot:
         self._script, self.is_watching = script, True
         self._peak = self._lowest = self._last = 0.0  # learning rates; `_lowest`: since the peak
         self._rises = self._changed_at = 0  # `_changed_at`: the script's `own_steps` when the rate last changed
+        self._pass = -1  # of the last check
         self._each_step = False  # whether that change came one step after the change before it
 
-    def check(self) -> None:
+    def check(self, pass_number: int) -> None:
         """Call this after the script has trained with a batch."""
-        script = self._script
+        script, is_same_pass, self._pass = self._script, pass_number == self._pass, pass_number
         group = next((group for optimizer in script.optimizers for group in optimizer.param_groups), dict[str, Any]())
         rate = group.get("lr")
         if not (self.is_watching and isinstance(rate, int | float)) or "initial_lr" in group:
@@ -105,6 +106,7 @@ class ScheduleOvershoot:
         stays_zero = rate == self._last == 0 and self._each_step and script.own_steps == self._changed_at + AT_ZERO
         if rate == self._last and not stays_zero:
             return
+        script.step_reads.sets_rate |= is_same_pass and not script.equal_parts
         self._each_step = script.own_steps <= self._changed_at + 1  # a rate for each epoch cannot overshoot
         rises = rate > self._last and self._each_step
         self._rises, self._last, self._changed_at = self._rises + 1 if rises else 0, rate, script.own_steps

@@ -239,7 +239,7 @@ class PreparedScript:
                 self.dealt.rates.past.warn_of_unfinished(self.steps // self.learners, self.learners)
             elif by_epochs and not (self.index or self.resumed or self.counts_steps):
                 batches = self.passed // max(1, self.dealt.exact_epoch())
-                self.step_reads.warn_of_rounding(batches, self.learners, self.stepped_schedules)
+                self.step_reads.warn_of_length(batches, self.learners, self.stepped_schedules)
 
     def count(self, samples: int) -> None:
         """Count the samples (for texts: the tokens) that the script uses for its next step."""

@@ -25,6 +25,11 @@ ROUNDED = (
     "{} learners share {} batch(es) in an epoch, so `len(loader)` is rounded up to {}. If your schedule's length comes from "
     "that, the learning rate has ended at {:.0%} of the schedule. Compute the length and make the scheduler before `prepare`"
 )
+OWN_COUNTER = (
+    "the script sets its learning rate by hand within the epochs, but reads neither `run.step` nor `len(loader)` after "
+    "run.prepare(...). Each of the {} learners takes only a part of the steps. So a schedule that is planned for all steps "
+    "has not reached its end. Count with `run.step`, and compute the schedule's length from `len(loader)` after `prepare`"
+)
 MANY_OPTIMIZERS = (
     "the script keeps making new optimizers for the same model, and the run would end with an error at number "
     f"{MOST_OPTIMIZERS + 1}. If it makes one in each epoch, make only one before the loop, and change its learning rate: "
@@ -235,10 +240,13 @@ class StepReads:
         self.stepped: Counter[int] = Counter()  # how often each optimizer has stepped since then, outside of a loader's pass
         self._uneven = self._several = 0
         self._lag = StepLag()
+        self.sets_rate = False  # whether the learning rate has changed within a pass, without a scheduler
+        self._reads_length = False
         self._lengths: set[object] = set()  # the lines that have read `len(loader)` before the first step, and never since
 
     def on_length(self, line: object, own_steps: int) -> None:
         """Record that this line of the script reads the length of a prepared loader."""
+        self._reads_length = True
         (self._lengths.discard if own_steps else self._lengths.add)(line)
 
     def end_iteration(self, stepped: list[Optimizer]) -> None:
@@ -257,14 +265,16 @@ class StepReads:
         unscaled = any(_ends_later(*x) for x in schedules.values()) if schedules else 2 * self.count > own_steps
         return unscaled and not self._lengths
 
-    def warn_of_rounding(self, batches: int, learners: int, schedules: dict[object, tuple[dict[str, Any], int]]) -> None:
-        """After the last epoch, warn if a schedule seems to be planned with a `len(loader)` that is rounded up much.
+    def warn_of_length(self, batches: int, learners: int, schedules: dict[object, tuple[dict[str, Any], int]]) -> None:
+        """After the last epoch, warn if a schedule seems to be planned for all steps, or with a rounded `len(loader)`.
 
         `batches`: how many all learners have in an epoch. `schedules`: see `is_unscaled`.
         """
         share = -(-batches // learners)
         if self._lengths and any(scale > 1 for _, scale in schedules.values()) and batches < 0.9 * share * learners:
             logs.warn(ROUNDED.format(learners, batches, share, batches / (share * learners)))
+        elif self.sets_rate and not (self._reads_length or schedules):
+            logs.warn(OWN_COUNTER.format(learners))
 
     def read(self, reached: int, own_steps: int) -> None:
         """Update `shown`, because the learner has stepped. `reached`: the learners' mean number of steps."""
