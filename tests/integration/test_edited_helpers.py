@@ -99,6 +99,10 @@ def read_once():
     global RATE
     RATE = RATE or read()
     return RATE
+def renew():
+    global RATE
+    RATE = read()
+    return RATE
 @functools.cache
 def cached(key): return read()
 {}
@@ -116,9 +120,10 @@ AT_IMPORT = "RATE = read()\ndef rate(_): return RATE"
         ("def rate(_): return read_once()", "1", "1", True),
         ("def rate(_): return cached(0)", "1", "1", True),
         ("def rate(_): return read()", "1", "2", False),
+        ("def rate(_): return renew() and renew()", "1", "2", False),
         ("read(); FILE.write_text('3')\ndef rate(_): return '4'", "1", "4", False),
     ],
-    ids=["import", "same content", "created", "global", "cache", "in each task", "written by the import"],
+    ids=["import", "same content", "created", "global", "cache", "in each task", "renewed", "written by the import"],
 )
 def test_a_new_program_or_map_is_warned_if_a_worker_keeps_an_old_file(
     client: Client, folder: Path, work: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str], maps: bool,

@@ -6,6 +6,7 @@ import asyncio
 import re
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, cast
 
@@ -93,6 +94,25 @@ def test_an_async_loop_over_the_versions_lets_other_coroutines_run(run: HandRun)
     weights, seen = run.follow(build().eval()), asyncio.Queue[int]()
     asyncio.run(asyncio.wait_for(scenario(), 60))
     assert weights.finished
+
+
+def test_an_async_update_waits_for_a_generator_that_was_begun_in_the_loops_executor(run: HandRun) -> None:
+    def stream() -> Iterator[int]:
+        with weights.pinned() as version:
+            yield version
+
+    async def scenario() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        await asyncio.to_thread(next, pieces := stream())
+        run.step()
+        assert await weights.wait_async()
+        update = asyncio.create_task(weights.update_async())
+        assert not (await asyncio.wait([update], timeout=0.2))[0]
+        await asyncio.to_thread(list, pieces)
+        assert await update and weights.version == 1
+
+    weights = run.follow(build().eval())
+    asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
 def test_arguments_of_the_wrong_kind_get_their_own_advice() -> None:

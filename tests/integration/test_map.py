@@ -182,7 +182,8 @@ def test_a_call_from_python_warns_of_dead_records_and_of_old_results(
 
 
 def test_a_function_that_exits_does_not_end_its_worker(client: Client, tmp_path: Path) -> None:
-    map_records(fn("leaves"), make(tmp_path / "in.jsonl", 3), tmp_path / "out", pool=client)
+    with pytest.raises(AllFailed):
+        map_records(fn("leaves"), make(tmp_path / "in.jsonl", 3), tmp_path / "out", pool=client)
     assert [row["message"].partition(" (")[0] for row in dead(tmp_path / "out")] == [
         f"SystemExit: {i}" for i in range(3)
     ]
@@ -217,7 +218,8 @@ def test_a_batched_function_that_raises_is_called_record_by_record(client: Clien
     (tmp_path / "in.csv").write_text("id\n12\n13\n")
     map_records(fn("all_at_once"), tmp_path / "in.csv", tmp_path / "csv", pool=client, batched=True)
     assert results(tmp_path / "csv") == [12] and dead(tmp_path / "csv")[0]["record"] == {"id": "13"}
-    map_records(fn("too_few"), source, tmp_path / "few", pool=client, batch=10, batched=True)
+    with pytest.raises(AllFailed):
+        map_records(fn("too_few"), source, tmp_path / "few", pool=client, batch=10, batched=True)
     assert len(dead(tmp_path / "few")) == 30
     message = dead(tmp_path / "few")[0]["message"]
     assert message == "ValueError: the function returned 0 results for 1 records; it must return one for each record"
@@ -376,7 +378,8 @@ def test_the_command_prints_the_first_error_and_fails_if_every_record_fails(
 @pytest.mark.parametrize(("result", "named"), [("open('/absent')", True), ("__import__('absent')", True), ("1 / 0", False)])
 def test_an_error_that_depends_on_the_machine_names_it(client: Client, tmp_path: Path, result: str, named: bool) -> None:
     (script := tmp_path / "lacking.py").write_text(f"def f(record): return {result}\n")
-    map_records(f"{script}:f", make(tmp_path / "in.jsonl", 1), tmp_path / "out", pool=client)
+    with pytest.raises(AllFailed):
+        map_records(f"{script}:f", make(tmp_path / "in.jsonl", 1), tmp_path / "out", pool=client)
     assert dead(tmp_path / "out")[0]["message"].endswith(f" on the machine {socket.gethostname()}") == named
 
 

@@ -60,6 +60,7 @@ CONFIG = """
 import os, types
 DRY = bool(0)
 RATE = 1
+TOKEN = os.getenv("OTHER")
 BLOCKED = set()
 LOW = {"a": 1, "b": 1}
 settings = types.SimpleNamespace(dry=False, name="")
@@ -88,6 +89,7 @@ def cached():
         ("from . import config", "config.RATE", "config.RATE = 1", ""),
         ("from . import config", "config.mode()", "config.RATE = 2", ""),
         ("from . import config", "config.cached()", "config._cache = 5", ""),
+        ("from . import config", "config.DRY", "from app.config import DRY; DRY = 1", ""),
         ("import sys", "sys.argv", "import sys; sys.argv = []", ""),
     ],
 )

@@ -12,21 +12,22 @@ import functools
 import os
 import sys
 from collections.abc import Iterable
+from importlib.machinery import ModuleSpec
 from types import CodeType, FrameType
 from typing import Any
 
 from plesio.pool.worker import modules
 
-MOST_FILES = 1000
+MOST_FILES = 1000  # for each module
 COMPARED_BYTES = 1 << 20  # a file up to this size has not changed if it was written again with the same content
 CHANGED = (
-    "warning: {} has changed since a worker read it for {}, so some or all results may come from its old content; "
-    "restart the workers, or read the file in each task"
+    "warning: {} has changed since a worker read it for {}. If your tasks use what was read, they may get the old "
+    "content; then restart the workers, or read the file in each task"
 )
 Cache = type(functools.cache(len))
 
-# (the module that keeps the content, the file's path) -> the file's stamp, and its digest, which is '' for a large file
-_read: dict[tuple[str, str], tuple[tuple[int, int], str]] = {}
+# the module that keeps the content -> the file's path -> the file's stamp, and its digest, which is '' for a large file
+_read: dict[str, dict[str, tuple[tuple[int, int], str]]] = {}
 modules.on_unload.append(_read.clear)
 
 
@@ -40,7 +41,8 @@ def changed() -> dict[str, str]:
     """Return module -> path for the recorded files that have changed. A deleted file does not count."""
     return {
         module: path
-        for (module, path), (stamp, digest) in tuple(_read.items())
+        for module, files in tuple(_read.items())
+        for path, (stamp, digest) in tuple(files.items())
         if modules.stamp_of(path) != stamp and os.path.exists(path) and (not digest or _digest(path) != digest)
     }
 
@@ -48,7 +50,7 @@ def changed() -> dict[str, str]:
 def warning_for(names: Iterable[str], paths: dict[str, str]) -> str:
     """Return a warning if these modules, or their imports, keep an old file. `paths`: a result of `changed`."""
     files = modules.with_imports(names).items() if paths else ()
-    return next((CHANGED.format(paths[x], file.path) for x, file in files if (x, paths.get(x)) in _read), "")
+    return next((CHANGED.format(paths[x], file.path) for x, file in files if paths.get(x) in _read.get(x, ())), "")
 
 
 def _on_event(event: str, args: tuple[Any, ...]) -> None:
@@ -59,14 +61,15 @@ def _on_event(event: str, args: tuple[Any, ...]) -> None:
 
 
 def _note(name: Any, writes: bool) -> None:
-    if not (module := _keeper(sys._getframe(1).f_back)):
+    module, keeps = _reader(sys._getframe(1).f_back)
+    if not module:
         return
     with contextlib.suppress(OSError, ValueError):  # the module's own call reports the error
-        path = os.path.abspath(os.fsdecode(name))
-        if writes:  # the other workers do the same, so the file changes all the time
-            _read.pop((module, path), None)
-        elif len(_read) < MOST_FILES and _is_data(path):
-            _read[module, path] = modules.stamp_of(path), _digest(path)
+        path, files = os.path.abspath(os.fsdecode(name)), _read.setdefault(module, {})
+        if writes or not keeps:  # if this worker writes the file, the others do so too, and it changes all the time
+            files.pop(path, None)
+        elif len(files) < MOST_FILES and _is_data(path):
+            files[path] = modules.stamp_of(path), _digest(path)
 
 
 def _is_data(path: str) -> bool:
@@ -74,19 +77,21 @@ def _is_data(path: str) -> bool:
     return not is_system and (os.path.isfile(path) or not os.path.exists(path))
 
 
-def _keeper(frame: FrameType | None) -> str:
-    """Return the user's module that will keep what this frame reads; '' if the content does not seem to be kept."""
-    names = modules.loaded_names()
+def _reader(frame: FrameType | None) -> tuple[str, bool]:
+    """Return the user's module whose variables get what this frame reads, or ''; and whether it reads that only once."""
+    renewing = ""
     while frame is not None and frame.f_globals is not globals():  # `_digest` opens files, too
         code, values = frame.f_code, frame.f_globals
-        if values.get("__name__") in names:
-            sets_first = any(values.get(name) is None for name in _stored_globals(code))  # as in `if MODEL is None:`
+        if type(spec := values.get("__spec__")) is ModuleSpec and type(spec.loader) is modules.RecordingLoader:
+            stored = _stored_globals(code)
+            sets_first = any(values.get(name) is None for name in stored)  # as in `if MODEL is None:`
             if code.co_name == "<module>" or sets_first or type(values.get(code.co_qualname)) is Cache:
-                return str(values["__name__"])
+                return spec.name, True
+            renewing = spec.name if stored else renewing
         elif code.co_filename.startswith("<frozen importlib"):  # Python reads code, or imports an installed package
             break
         frame = frame.f_back
-    return ""
+    return renewing, False
 
 
 @functools.lru_cache(maxsize=1024)

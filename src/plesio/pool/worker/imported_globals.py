@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import importlib.util
 import sys
+from collections import deque
 from collections.abc import Iterable, Iterator
 from types import ModuleType
 from typing import Any
@@ -18,6 +19,7 @@ from plesio.pool.worker.program_globals import Access, FileGlobals
 type Place = tuple[str, Access]  # the name of the module that defines a variable, and the part of that variable
 
 MOST_IMPORTS = 16  # how many imports a name may pass through; modules can import each other
+MOST_NAMES = 32  # the search ends after this many functions and variables, because parsing a large project takes long
 
 parsed = functools.lru_cache(maxsize=4)(FileGlobals)
 
@@ -27,7 +29,8 @@ def changed_variable(module: str, function: str) -> str:
     if (main := _file("__main__")) is None:
         return ""
     uses = main.program(with_import=module != "__main__")
-    written = _places("__main__", uses.writes) | set(filter(_is_container, _places("__main__", uses.by_method)))
+    writes = (x for x in uses.writes if len(x) > 1 or module == "__main__")  # `X = 1` does not change X's origin
+    written = _places("__main__", writes) | set(filter(_is_container, _places("__main__", uses.by_method)))
     if not (changes := [(name, x) for name, access in written if name != "__main__" for x in _changes(name, access)]):
         return ""
     reads, own = set[Place](), set[Place]()
@@ -35,26 +38,26 @@ def changed_variable(module: str, function: str) -> str:
         uses = file.used_by(definition)
         reads |= _places(name, uses.reads - {(definition,)})
         own |= {(x, access[:1]) for x, access in _places(name, uses.writes | uses.by_method)}
-    found = ((a, x) for a, x in reads for b, y in changes if a == b and x[: len(y)] == y[: len(x)] and (a, x[:1]) not in own)
+    found = ((a, x) for a, x in reads for b, y in changes if a == b and _overlap(x, y) and (a, x[:1]) not in own)
     return min((f"{name}.{access[0]}" for name, access in found), default="")
 
 
 def code_for(module: str, function: str) -> bytes:
     """Return the lines of the user's modules that a worker can run for this function."""
-    return b"\n".join(file.code_for(definition) for _, definition, file in _reached(module, function))
+    return b"\n".join(file.code_for(definition, name == module) for name, definition, file in _reached(module, function))
 
 
 def _reached(module: str, function: str) -> Iterator[tuple[str, str, FileGlobals]]:
     """Yield the function, and the names in other modules that it uses, directly or not. Each has its module and file."""
-    pending, seen = [(module, function)], set()
-    while pending:
-        name, definition = found = pending.pop()
+    pending, seen = deque([(module, function)]), set[tuple[str, str]]()
+    while pending and len(seen) < MOST_NAMES:
+        name, definition = found = pending.popleft()
         if found not in seen and (file := _file(name)) is not None:
             seen.add(found)
             yield name, definition, file
             uses = file.used_by(definition)
             places = _places(name, uses.reads | uses.methods)
-            pending += [(x, str(access[0])) for x, access in places if x != name and not _is_class(x, access)]
+            pending += sorted((x, str(access[0])) for x, access in places if x != name and not _is_class(x, access))
 
 
 def _places(module: str, accesses: Iterable[Access]) -> set[Place]:
@@ -82,7 +85,11 @@ def _changes(module: str, access: Access) -> list[Access]:
     """Return the parts that a write has really changed. Only a literal can show that a write has had no effect."""
     file = _file(module)
     differing = file.differences(str(access[0]), _variables(module)) if file else []
-    return [access] if differing is None else differing
+    return [access] if differing is None else [x for x in differing if _overlap(x, access)]
+
+
+def _overlap(one: Access, other: Access) -> bool:
+    return one[: len(other)] == other[: len(one)]
 
 
 def _is_container(place: Place) -> bool:

@@ -66,7 +66,7 @@ _task_folders: tuple[str, ...] = ()  # the folders of the program that submitted
 _left_out: tuple[str, ...] = ()  # the task's folders that are not on `sys.path`; see `_is_searchable`
 
 
-class _RecordingLoader(SourceFileLoader):
+class RecordingLoader(SourceFileLoader):
     """Records each imported file. This loader ignores .pyc files, which miss a second edit within one second."""
 
     def get_code(self, fullname: str) -> CodeType:
@@ -79,13 +79,13 @@ class _RecordingLoader(SourceFileLoader):
 
 
 class _RecordingGuard(permissions.ImportGuard):
-    """Gives the user's modules to a _RecordingLoader. Refuses another user's file."""
+    """Gives the user's modules to a RecordingLoader. Refuses another user's file."""
 
     def check(self, spec: ModuleSpec, file: Path) -> None:
         if not is_installed(str(file)):
             permissions.check_way(file, must_exist=True)
             if type(spec.loader) in (SourceFileLoader, permissions.SourceOnlyLoader):
-                spec.loader = _RecordingLoader(spec.name, str(spec.origin))
+                spec.loader = RecordingLoader(spec.name, str(spec.origin))
 
 
 @functools.cache
@@ -356,7 +356,7 @@ def import_script(path: str) -> ModuleType:
             return sys.modules[name]
         name += "_"  # another folder has a script with the same name
     spawned.offer(name, str(file))
-    loader = _RecordingLoader(name, str(file))
+    loader = RecordingLoader(name, str(file))
     spec = importlib.util.spec_from_file_location(name, file, loader=loader)
     assert spec is not None
     module = sys.modules[name] = importlib.util.module_from_spec(spec)

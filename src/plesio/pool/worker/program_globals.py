@@ -101,13 +101,17 @@ class FileGlobals:
             return None
         return _differences((name,), values.get(name, self._literals[name]), self._literals[name])
 
-    def code_for(self, function: str) -> bytes:
-        """Return the lines that a worker can run when it imports the file, and calls this function."""
+    def code_for(self, function: str, all_variables: bool = True) -> bytes:
+        """Return the lines that a worker can run when it imports the file, and calls this function.
+
+        `all_variables`: include the assignments of variables that neither the function nor the import reads.
+        """
         reads: set[Access] = {(function.partition(".")[0],)}
         while reads != (reads := self._with_definitions(GlobalUses(reads)).reads | self._bases_of(reads)):
             pass
         used, lines = self._used_by_import | {x[0] for x in reads}, self._source.splitlines()
         found = (x for x in self._imported if not isinstance(x, DEFINITIONS) or x.name in used)
+        found = (x for x in found if all_variables or not _assigns_only(x) or _assigns_only(x) & used)
         return b"\n".join(line for x in found for line in lines[x.lineno - 1 : x.end_lineno])
 
     def _bases_of(self, reads: set[Access]) -> set[Access]:
@@ -146,6 +150,14 @@ class FileGlobals:
             seen |= names
             pending += [self._definitions[str(x)] for x in names if x in self._definitions]
         return total
+
+
+def _assigns_only(statement: ast.stmt) -> set[object]:
+    """Return the variable if the statement is an assignment of one variable; otherwise an empty set."""
+    match statement:
+        case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name)):
+            return {name}
+    return set()
 
 
 def _differences(access: Access, value: object, literal: object) -> list[Access]:

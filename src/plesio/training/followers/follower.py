@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import math
 import os
 import threading
 import time
 import weakref
 from collections.abc import AsyncIterator, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -135,6 +137,13 @@ class Follower:
             self._source = stream
             return self._label != before
 
+    async def update_async(self, committed: bool | None = None) -> bool:
+        """Do what `update` does, in a coroutine."""
+        thread = ThreadPoolExecutor(1)  # a thread of the loop's executor may have begun a generator that holds a pin
+        done = thread.submit(contextvars.copy_context().run, self.update, committed)
+        thread.shutdown(wait=False)
+        return await asyncio.wrap_future(done)
+
     def wait(self, timeout_s: float | None = None, committed: bool | None = None) -> bool:
         """Wait until `update` can load a new version, and return True.
 
@@ -147,7 +156,7 @@ class Follower:
         return self._has_news(stream) and not self._label.final
 
     async def wait_async(self, timeout_s: float | None = None, committed: bool | None = None) -> bool:
-        """Do what `wait` does, in a coroutine. Afterwards, call `await asyncio.to_thread(follower.update)`."""
+        """Do what `wait` does, in a coroutine."""
         stream = self._stream(committed)
         for pause_s in pauses(lambda: self._has_news(stream) or self.finished, timeout_s, self._reason):
             await asyncio.sleep(pause_s)
@@ -213,11 +222,11 @@ class Follower:
                 yield self.version
 
     async def __aiter__(self) -> AsyncIterator[int]:
-        await asyncio.to_thread(self.update)
+        await self.update_async()
         yield self.version
         with self._until_closed():
             while await self.wait_async():
-                await asyncio.to_thread(self.update)
+                await self.update_async()
                 yield self.version
 
     @contextlib.contextmanager
