@@ -187,9 +187,8 @@ def _identify(function: Callable[..., Any]) -> tuple[str, str, bytes]:
     return f"{name}:{path}", modules.digest_of(sys.modules[module]), helpers
 
 
-modules.on_unload += (_identify.cache_clear, imported_globals.forget)
+modules.on_unload.append(_identify.cache_clear)
 reloads.on_reload(_identify, _identify.cache_clear)
-reloads.on_reload(imported_globals, imported_globals.forget)
 
 
 def _check_definition(function: Any, name: str, statements: list[ast.stmt]) -> None:

@@ -21,11 +21,12 @@ type Place = tuple[str, Access]  # the name of the module that defines a variabl
 MOST_IMPORTS = 16  # how many imports a name may pass through; modules can import each other
 MOST_NAMES = 32  # the search ends after this many functions and variables, because parsing a large project takes long
 
-parsed = functools.lru_cache(maxsize=4)(FileGlobals)
+parsed = functools.lru_cache(maxsize=64)(FileGlobals)
 
 
 def changed_variable(module: str, function: str) -> str:
     """Return a module's variable that the function reads, and that the main file changes; '' if none is found."""
+    _parsed_module.cache_clear()
     if (main := _file("__main__")) is None:
         return ""
     uses = main.program(with_import=module != "__main__")
@@ -44,6 +45,7 @@ def changed_variable(module: str, function: str) -> str:
 
 def code_for(module: str, function: str) -> bytes:
     """Return the lines of the user's modules that a worker can run for this function."""
+    _parsed_module.cache_clear()
     return b"\n".join(file.code_for(definition, name == module) for name, definition, file in _reached(module, function))
 
 
@@ -113,7 +115,5 @@ def _file(module: str) -> FileGlobals | None:
 
 @functools.lru_cache(maxsize=256)
 def _parsed_module(module: str, path: str) -> FileGlobals:
+    """Each search clears this cache first, because the program may have executed a module again."""
     return parsed(sources.read(module, path))
-
-
-forget = _parsed_module.cache_clear  # call it when the program executes a module again
