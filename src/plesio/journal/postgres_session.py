@@ -44,6 +44,10 @@ REFUSALS = re.compile(
 )
 LIMITS = re.compile("too many clients|too many connections|remaining connection slots")
 READ_ONLY = "session is read-only"
+OTHER_CAUSES = (
+    "check its primary, its disk and its synchronous standby. Other causes: a session that locks the table plesio_heads, "
+    "or a connection pooler with too few sessions"
+)
 LIMIT_ADVICE = "close other connections to it, or raise max_connections or the CONNECTION LIMIT of its user or database"
 TRANSIENT = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 
@@ -113,7 +117,7 @@ class PostgresSession:
                     if reason not in said and len(said) < MOST_REASONS and time.monotonic() - began_s > SAY_S:
                         said.add(reason)
                         _waiting.add(self)
-                        advice = _advice(reason, "check its primary, its disk and its synchronous standby")
+                        advice = _advice(reason, OTHER_CAUSES)
                         print(f"{WAITING} {redact(self._url)}: {reason}; {advice}", file=sys.stderr, flush=True)
                 again = True
                 await asyncio.sleep(PAUSE_S)

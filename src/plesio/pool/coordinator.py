@@ -261,7 +261,7 @@ class PoolCoordinator:
             self.segments.sync(batch)
         facts, effects = await self.driver.handle(batch, time.time())
         self.segments.update(self.state.durable, batch, facts, effects)
-        for warning in self.host_warnings.take(self.state.volatile):
+        for warning in (*self.host_warnings.take(self.state.volatile), *self.host_warnings.of_stuck_slots(self.state)):
             self.say(f"warning: {warning}")
         for effect in effects:
             self._carry_out(effect)

@@ -1,13 +1,14 @@
-"""Warnings about dead letters and lost workers. `plesio up` prints them, because no client may be there to hear of them."""
+"""Warnings about dead letters, and lost or stuck workers. `plesio up` prints them, because no client may be there."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
 
-from plesio.core.refusals import printable_lines
+from plesio.core.refusals import printable, printable_lines
+from plesio.pool.core.hangs import SAY_S, explain_stuck
 from plesio.pool.core.retention import DISPLACED, FREED
-from plesio.pool.core.transaction import VolatilePool
+from plesio.pool.core.transaction import PoolState, VolatilePool
 
 AGAIN_S = 600.0  # the least time between two equal warnings
 MAX_WARNINGS = 20  # of one kind within AGAIN_S
@@ -25,6 +26,7 @@ class HostWarnings:
     def __init__(self) -> None:
         self._told_of_displaced = False
         self._freed_s = -math.inf  # when the warning FREED was last due
+        self._look_s = -math.inf  # when `of_stuck_slots` looks at the slots next
         self._warned_s: dict[str, dict[str, float]] = {}  # by warning, then by the name of the function or worker
 
     def take(self, volatile: VolatilePool) -> Iterator[str]:
@@ -41,6 +43,14 @@ class HostWarnings:
             yield from self._unless_repeated(UNIMPORTABLE, fn, volatile.ticked_s)
         while volatile.lost_nodes:
             yield from self._unless_repeated(LOST, volatile.lost_nodes.pop(), volatile.ticked_s)
+
+    def of_stuck_slots(self, state: PoolState) -> Iterator[str]:
+        """Yield a warning if tasks wait for slots that seem stuck."""
+        if state.volatile.ticked_s >= self._look_s:
+            found = next(explain_stuck(state), None)
+            self._look_s = state.volatile.ticked_s + (AGAIN_S if found else SAY_S)
+            if found:
+                yield printable(f"tasks wait, because {found[1]}", 1000)
 
     def _unless_repeated(self, warning: str, name: str, now_s: float) -> Iterator[str]:
         recent = {x: at_s for x, at_s in self._warned_s.get(warning, {}).items() if now_s - at_s < AGAIN_S}

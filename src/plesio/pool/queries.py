@@ -17,7 +17,7 @@ from plesio.core.task_states import TaskState
 from plesio.errors import UserError
 from plesio.pool.core import failures
 from plesio.pool.core.clients import revivable
-from plesio.pool.core.hangs import explain_blocked, explain_failed_imports, explain_hung_tasks
+from plesio.pool.core.hangs import explain_blocked, explain_failed_imports, explain_hung_tasks, explain_stuck
 from plesio.pool.core.lock_table import BARRIER
 from plesio.pool.core.options import (
     DEFAULT_QUEUE,
@@ -237,7 +237,8 @@ def _unmet(state: PoolState, client: str) -> list[tuple[Any, str]]:
     stall = explain_stall(state.volatile)
     unmet = [(requires, text) for requires in required if (text := explain_unmet(state.volatile, requires) or stall)]
     unmet += [(task.recipe.requires, text) for task, text in explain_hung_tasks(state)]
-    unmet += [(recipe.requires, text) for recipe, text in (*explain_blocked(state), *explain_failed_imports(state))]
+    waiting = *explain_blocked(state), *explain_stuck(state), *explain_failed_imports(state)
+    unmet += [(recipe.requires, text) for recipe, text in waiting]
     if not client:
         return unmet
     of_queues = *_paused(state, int(client)), *_overused(state, int(client))

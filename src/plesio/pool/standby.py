@@ -163,7 +163,7 @@ async def _report_standbys(store: Store, own: Candidate, say: Callable[[str], No
         before, addresses = addresses, ", ".join(dict.fromkeys(name.partition(" ")[0] for name in await store.standbys()))
         if before and not addresses:  # after an outage of the database, a standby needs a moment to connect again
             continue
-        mend = "to survive the loss of this machine, run `plesio up --standby` on another one"
+        mend = "if none runs, start `plesio up --standby` on another machine, to survive the loss of this one"
         alone = f"this pool has no standby, or its standbys get no answer from the database; {mend}"
         if said != (said := f"standbys of this pool: {addresses}" if addresses else alone):
             say(said)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import select
 import signal
@@ -19,7 +20,8 @@ from plesio.pool.core import facts as f
 from plesio.pool.core import failures, hangs
 from plesio.pool.core import stimuli as s
 from plesio.pool.core.client_messages import ClientMessages
-from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, task_id
+from plesio.pool.core.options import DEFAULT_QUEUE, MESSAGE, QueueChange, task_id
+from plesio.pool.host_warnings import HostWarnings
 from plesio.pool.protocol import Query
 from plesio.pool.queries import answer
 from plesio.pool.worker.culprits import StackFile
@@ -173,6 +175,26 @@ def test_a_task_that_always_hangs_blocks_only_one_slot_and_is_named() -> None:
     assert runs(effects) == {"b": [9]} and stopped(effects) == ["b"]
     assert runs(bench.submit(10)) == {"b": [10]}
     assert b"`plesio tasks cancel 1-9`" in answer(bench.state, Query(1, "unmet"), False).body
+
+
+@pytest.mark.parametrize("case", ["stuck", "timeout", "usual", "nothing waits", "paused"])
+def test_the_clients_and_the_host_are_told_if_new_functions_keep_all_slots(case: str) -> None:
+    def said() -> list[str]:
+        rows = json.loads(answer(bench.state, Query(1, "unmet", "1"), False).body)
+        return [text for text in (*(text for _, text in rows), *host.of_stuck_slots(bench.state)) if "finished no" in text]
+
+    bench, host = Bench("a"), HostWarnings()
+    bench.submit(1)
+    bench.finish("a", 1, busy_s=100.0 if case == "usual" else 5.0)
+    for n in range(2, 3 if case == "nothing waits" else 8):
+        bench.submit(n, timeout_s=500.0 if case == "timeout" else 0.0)
+    if case == "paused":
+        bench.handle(s.SetQueue(DEFAULT_QUEUE, QueueChange(paused=True)))
+    live(bench, 90)
+    assert said() == []
+    live(bench, 40)
+    assert ["`plesio tasks cancel 1-2`" in text for text in said()] == [True] * 2 * (case == "stuck")
+    assert len(said()) == (case == "stuck")  # the host does not repeat it
 
 
 def test_a_task_with_a_timeout_or_with_progress_gets_no_copy() -> None:

@@ -10,6 +10,7 @@ concurrent and its task keeps waiting, the pool tells the user.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import attrgetter
 
 from plesio.core.task_states import TaskState
 from plesio.pool.core import effects as e
@@ -27,6 +28,7 @@ FACTOR = 10.0  # work hangs if it takes this many times as long as the longest w
 HUNG = "hung"  # the reason in the journal
 ASK_S = 1.0  # the pool asks only about a task that has waited this long, because an import pauses the slot's coroutines
 SAY_S = 30.0  # the user is told when a plain task has waited this long, and its slots have finished no task meanwhile
+STUCK_S = 120.0  # likewise, if the slots run plain tasks whose usual time is unknown
 
 
 def _overdue(state: PoolState | PoolTransaction) -> Iterator[tuple[SlotSchedule, TaskRecord]]:
@@ -114,6 +116,32 @@ def explain_blocked(state: PoolState) -> Iterator[tuple[Recipe, str]]:
         if slots and all(_runs_concurrent(state, x) and volatile.ticked_s - x.progress_s >= SAY_S for x in slots):
             text = f"all slots run long async or thread tasks, and {recipe.fn} needs a slot of its own"
             yield recipe, f"{text}; add workers, or make this function async or a thread task, too"
+
+
+def explain_stuck(state: PoolState) -> Iterator[tuple[Recipe, str]]:
+    """Yield the recipe of each task whose slots all seem stuck, with a message. It needs no measured calls."""
+    volatile, tasks = state.volatile, state.durable.tasks
+    for ready in tasks.ready_queues.values():
+        if (head := ready.head()) is None or not ready.for_slots or tasks.queues[ready.queue].settings.paused:
+            continue
+        if volatile.ticked_s - max(head.queued_s, head.due_s) < SAY_S:
+            continue
+        slots = (x for x in volatile.slots.values() if x.offers(ready.requires) and (x.tasks or not x.spare))
+        running = [_stuck_task(state, slot) for slot in slots]
+        if running and all(running) and (task := min(filter(None, running), key=attrgetter("id"))):
+            name, minutes = name_of(task.id), f"{STUCK_S / 60:g} minutes"
+            text = f"their slots have finished no task for {minutes}. One of them runs {task.recipe.fn} as task {name}"
+            yield head.recipe, f"{text}; if it hangs, run `plesio tasks cancel {name}`, and give such tasks a `timeout_s`"
+
+
+def _stuck_task(state: PoolState, slot: SlotSchedule) -> TaskRecord | None:
+    """Return the slot's plain task if it has no limit, shows no progress, and takes far longer than any earlier call."""
+    volatile, task = state.volatile, state.durable.tasks.records.get(next(iter(slot.tasks), 0))
+    if task is None or task.id in slot.reports or task.recipe.timeout_s or task.recipe.yields_s:
+        return None
+    limit_s = max(STUCK_S, 2 * volatile.longest_task_s.get(task.recipe.fn, 0.0))
+    is_long = volatile.ticked_s - max(slot.progress_s, volatile.resumed_s) >= limit_s
+    return task if is_long and task.recipe.fn not in volatile.concurrent else None
 
 
 def explain_failed_imports(state: PoolState) -> Iterator[tuple[Recipe, str]]:
