@@ -116,6 +116,7 @@ def test_an_edit_of_a_later_file_at_a_url_is_noticed(
     files.pipe({f"{url}/a.txt": b"1\n", f"{url}/b.txt": b"2\n"})
     assert [map_records("builtins:len", url, tmp_path / "out", pool=client).resumed_from for _ in range(2)] == [0, 2]
     assert "again" not in capsys.readouterr().err
+    files.rm(f"{url}/b.txt")  # this file system reports only when a file was created
     files.pipe(f"{url}/b.txt", b"9\n")
     map_records("builtins:len", url, tmp_path / "out", pool=client)
     assert "was written again after" in capsys.readouterr().err

@@ -141,7 +141,7 @@ def test_a_script_that_runs_alone_has_shared_tensors_too_and_mistakes_are_explai
         (lambda: run.shared("count", consistency="eventual"), "the other consistency"),
         (lambda: run.shared("x", merge="max"), "without a merge"),
         (lambda: count.set(torch.zeros(1 << 20)), "make it a buffer"),
-        (lambda: count.set("text"), "takes a tensor"),
+        (lambda: count.set("text"), "give a tensor, a number"),
         (lambda: count.compare_and_set(count.get(), 1), "needs the version"),
     ):
         with pytest.raises(UserError, match=advice):
