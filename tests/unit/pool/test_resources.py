@@ -10,6 +10,7 @@ from plesio.errors import UserError
 from plesio.pool.client.requirements import RequirementWatch
 from plesio.pool.core import effects as e
 from plesio.pool.core import stimuli as s
+from plesio.pool.core.hangs import explain_stuck
 from plesio.pool.core.options import MESSAGE, QueueChange, id_of, slot_number, task_id
 from plesio.pool.core.spares import MAX_SPARES
 from plesio.pool.protocol import Query
@@ -38,6 +39,18 @@ def pass_time(pool: Bench, seconds: float, *waiting: str) -> list[e.Effect]:
         running = tuple(next(iter(slot.tasks), 0) for slot in slots.values())
         effects += pool.handle(s.NodeUp("n", tuple((name, "1") for name in slots), running, waiting)) + pool.wait(0.25)
     return effects
+
+
+@pytest.mark.parametrize("other", ["idle", "yields", "awaits it"])
+def test_the_warning_of_stuck_slots_names_the_task_that_hangs(other: str) -> None:
+    pool = node("a", "b")
+    if other != "idle":
+        pool.submit(1, fn="m:other", yields_s=5.0 if other == "yields" else 0.0)
+    first = 1 + (other != "idle")
+    pool.submit(first, 5, requires=GPU)
+    parent = pool.state.durable.tasks.records[task_id(1, 1)].owner
+    pass_time(pool, 125, *[parent] * (other == "awaits it"))
+    assert [f"cancel 1-{first}`" in text for _, text in explain_stuck(pool.state)] == [True]
 
 
 @pytest.mark.parametrize("concurrent", [False, True])

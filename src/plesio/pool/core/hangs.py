@@ -126,22 +126,26 @@ def explain_stuck(state: PoolState) -> Iterator[tuple[Recipe, str]]:
             continue
         if volatile.ticked_s - max(head.queued_s, head.due_s) < SAY_S:
             continue
-        slots = (x for x in volatile.slots.values() if x.offers(ready.requires) and (x.tasks or not x.spare))
-        running = [_stuck_task(state, slot) for slot in slots]
-        if running and all(running) and (task := min(filter(None, running), key=attrgetter("id"))):
+        slots = [x for x in volatile.slots.values() if x.offers(ready.requires) and (x.tasks or not x.spare)]
+        if not all(x.tasks for x in slots):  # so the task waits for a resource, such as a GPU
+            tags = dict(ready.requires).keys()
+            slots = [x for x in slots if any(tags & dict(y.recipe.requires) for y in tasks.leases.get(x.name, {}).values())]
+        if any(volatile.ticked_s - x.progress_s < STUCK_S for x in slots):
+            continue
+        if task := min(filter(None, (_stuck_task(state, x) for x in slots)), key=attrgetter("id"), default=None):
             name, minutes = name_of(task.id), f"{STUCK_S / 60:g} minutes"
             text = f"their slots have finished no task for {minutes}. One of them runs {task.recipe.fn} as task {name}"
             yield head.recipe, f"{text}; if it hangs, run `plesio tasks cancel {name}`, and give such tasks a `timeout_s`"
 
 
 def _stuck_task(state: PoolState, slot: SlotSchedule) -> TaskRecord | None:
-    """Return the slot's plain task if it has no limit, shows no progress, and takes far longer than any earlier call."""
+    """Return the slot's plain task if it has no limit, reports nothing, awaits no task, and takes unusually long."""
     volatile, task = state.volatile, state.durable.tasks.records.get(next(iter(slot.tasks), 0))
     if task is None or task.id in slot.reports or task.recipe.timeout_s or task.recipe.yields_s:
         return None
     limit_s = max(STUCK_S, 2 * volatile.longest_task_s.get(task.recipe.fn, 0.0))
     is_long = volatile.ticked_s - max(slot.progress_s, volatile.resumed_s) >= limit_s
-    return task if is_long and task.recipe.fn not in volatile.concurrent else None
+    return task if is_long and task.recipe.fn not in volatile.concurrent and slot.name not in volatile.waiting else None
 
 
 def explain_failed_imports(state: PoolState) -> Iterator[tuple[Recipe, str]]:

@@ -2,6 +2,7 @@
 
 A worker only warns of that. A new import would give the new values to older programs, too, and many modules cannot be
 imported twice. Python reports only its own `open`, so a file that only compiled code opens is missed.
+The audit hook has a cost: Python also calls it for each `id()`, so `copy.deepcopy` takes about a quarter longer.
 """
 
 from __future__ import annotations

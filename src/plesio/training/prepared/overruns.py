@@ -106,7 +106,7 @@ class ScheduleOvershoot:
         stays_zero = rate == self._last == 0 and self._each_step and script.own_steps == self._changed_at + AT_ZERO
         if rate == self._last and not stays_zero:
             return
-        script.step_reads.sets_rate |= is_same_pass and not script.equal_parts
+        script.step_reads.sets_rate |= is_same_pass and not (script.equal_parts or script.plateaus.count)
         self._each_step = script.own_steps <= self._changed_at + 1  # a rate for each epoch cannot overshoot
         rises = rate > self._last and self._each_step
         self._rises, self._last, self._changed_at = self._rises + 1 if rises else 0, rate, script.own_steps

@@ -291,7 +291,7 @@ class Plateaus:
     def __init__(self, script: RatedScript) -> None:
         self._script = script
         self._numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # in the order of first use
-        self._count, self._check = 0, PlateauCheck(script.engine)
+        self.count, self._check = 0, PlateauCheck(script.engine)
         self._behind: Counter[int] = Counter()  # scheduler -> how many steps of replayed epochs it lacks
         self._factors: dict[int, list[float]] = {}  # scheduler -> for each group, the product of all reductions so far
         self._warned = False
@@ -325,7 +325,7 @@ class Plateaus:
         if not any(parameters_of(scheduler.optimizer) & parameters_of(optimizer) for optimizer in script.optimizers):
             return self._own_step(scheduler, *args, **kwargs)
         if scheduler not in self._numbers:
-            self._numbers[scheduler], self._count = self._count, self._count + 1
+            self._numbers[scheduler], self.count = self.count, self.count + 1
         number, before = self._numbers[scheduler], [float(group["lr"]) for group in scheduler.optimizer.param_groups]
         if script.replaying:
             scheduler.last_epoch += 1

@@ -28,7 +28,8 @@ ROUNDED = (
 OWN_COUNTER = (
     "the script sets its learning rate by hand within the epochs, but reads neither `run.step` nor `len(loader)` after "
     "run.prepare(...). Each of the {} learners takes only a part of the steps. So a schedule that is planned for all steps "
-    "has not reached its end. Count with `run.step`, and compute the schedule's length from `len(loader)` after `prepare`"
+    "has not reached its end. Count with `run.step`, and compute the schedule's length from `len(loader)` after `prepare`. "
+    "If the schedule is only a warm-up, it has merely lasted longer"
 )
 MANY_OPTIMIZERS = (
     "the script keeps making new optimizers for the same model, and the run would end with an error at number "
