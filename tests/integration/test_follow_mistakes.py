@@ -53,12 +53,14 @@ def test_only_a_follower_that_is_never_updated_gets_a_warning(
     run: HandRun, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(notices, "UNUSED_S", 0.05)
+    older = set(threading.enumerate())
     updated, closed, _ = (run.follow(build().eval()) for _ in range(3))
     updated.update()
     closed.close()
+    watchers = [thread for thread in set(threading.enumerate()) - older if thread.name == "plesio-unused"]
     run.step()
-    wait_for(lambda: all(thread.name != "plesio-unused" for thread in threading.enumerate()), "the end of the watch")
-    assert capsys.readouterr().err.count("the models still have version 0 of") == 1
+    wait_for(lambda: not any(thread.is_alive() for thread in watchers), "the end of the watch")
+    assert capsys.readouterr().err.count(f"the models still have version 0 of {run.address},") == 1
 
 
 def test_a_plain_wait_in_a_coroutine_gets_one_warning(
