@@ -113,15 +113,15 @@ AT_IMPORT = "RATE = read()\ndef rate(_): return RATE"
 @pytest.mark.parametrize("maps", [False, True])
 @pytest.mark.parametrize(
     ("code", "old", "result", "warns"),
-    [
-        (AT_IMPORT, "1", "1", True),
+    [  # the old content has another size, because two writes can get the same time
+        (AT_IMPORT, "11", "11", True),
         (AT_IMPORT, "2", "2", False),
         ("try: RATE = read()\nexcept OSError: RATE = '0'\ndef rate(_): return RATE", None, "0", True),
-        ("def rate(_): return read_once()", "1", "1", True),
-        ("def rate(_): return cached(0)", "1", "1", True),
-        ("def rate(_): return read()", "1", "2", False),
-        ("def rate(_): return renew() and renew()", "1", "2", False),
-        ("read(); FILE.write_text('3')\ndef rate(_): return '4'", "1", "4", False),
+        ("def rate(_): return read_once()", "11", "11", True),
+        ("def rate(_): return cached(0)", "11", "11", True),
+        ("def rate(_): return read()", "11", "2", False),
+        ("def rate(_): return renew() and renew()", "11", "2", False),
+        ("read(); FILE.write_text('3')\ndef rate(_): return '4'", "11", "4", False),
     ],
     ids=["import", "same content", "created", "global", "cache", "in each task", "renewed", "written by the import"],
 )

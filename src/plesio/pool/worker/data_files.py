@@ -1,4 +1,4 @@
-"""Notices that a file has changed whose content the user's modules keep, such as a configuration or weights.
+"""Notices changes of files that the user's modules have loaded and kept, such as a configuration or weights.
 
 A worker only warns of that. A new import would give the new values to older programs, too, and many modules cannot be
 imported twice. Python reports only its own `open`, so a file that only compiled code opens is missed.
@@ -22,8 +22,8 @@ from plesio.pool.worker import modules
 MOST_FILES = 1000  # for each module
 COMPARED_BYTES = 1 << 20  # a file up to this size has not changed if it was written again with the same content
 CHANGED = (
-    "warning: {} has changed since a worker read it for {}. If your tasks use what was read, they may get the old "
-    "content; then restart the workers, or read the file in each task"
+    "warning: {} has changed since a worker read it for {}. That worker may still use the file's old content. If your "
+    "tasks need the new content, restart the workers, or read the file in each task"
 )
 Cache = type(functools.cache(len))
 
@@ -79,7 +79,7 @@ def _is_data(path: str) -> bool:
 
 
 def _reader(frame: FrameType | None) -> tuple[str, bool]:
-    """Return the user's module whose variables get what this frame reads, or ''; and whether it reads that only once."""
+    """Return the user's module that stores the opened file's content, or ''; and whether it reads the file only once."""
     renewing = ""
     while frame is not None and frame.f_globals is not globals():  # `_digest` opens files, too
         code, values = frame.f_code, frame.f_globals

@@ -1,4 +1,4 @@
-"""Does what `program_globals` does, but follows the imports between the user's modules, such as that of a `config.py`.
+"""Finds changed global variables across the user's modules, such as a `config.py`. `program_globals` reads each file.
 
 A change counts only if the program's main file makes it, because a worker repeats the changes of the other files' imports.
 """

@@ -86,13 +86,13 @@ class FileGlobals:
         return found
 
     def program(self, with_import: bool) -> GlobalUses:
-        """Return what the file does under its main guard. `with_import`: add what it does outside of that guard."""
+        """Return the uses of global variables under the main guard. `with_import`: add those of the file's top level."""
         parts = (self._main, self._at_import) if with_import else (self._main,)
         total = GlobalUses(*(set().union(*sets) for sets in zip(*(vars(x).values() for x in parts), strict=True)))
         return self._with_definitions(total, self._classes, only_calls=True)
 
     def used_by(self, function: str) -> GlobalUses:
-        """Return what a function does, together with the file's functions that it mentions."""
+        """Return the uses of global variables in a function, and in the file's functions that it mentions."""
         return self._with_definitions(GlobalUses({(own := function.partition(".")[0],)}), self._classes - {own})
 
     def differences(self, name: str, values: Mapping[str, Any]) -> list[Access] | None:
@@ -106,9 +106,9 @@ class FileGlobals:
 
         `all_variables`: include the assignments of variables that neither the function nor the import reads.
         """
-        reads: set[Access] = {(function.partition(".")[0],)}
-        while reads != (reads := self._with_definitions(GlobalUses(reads)).reads | self._bases_of(reads)):
-            pass
+        reads = self._with_definitions(GlobalUses({(function.partition(".")[0],)})).reads
+        while bases := self._bases_of(reads) - reads:
+            reads |= self._with_definitions(GlobalUses(bases)).reads
         used, lines = self._used_by_import | {x[0] for x in reads}, self._source.splitlines()
         found = (x for x in self._imported if not isinstance(x, DEFINITIONS) or x.name in used)
         found = (x for x in found if all_variables or not _assigns_only(x) or _assigns_only(x) & used)

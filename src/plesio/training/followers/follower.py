@@ -231,7 +231,7 @@ class Follower:
 
     @contextlib.contextmanager
     def _until_closed(self) -> Iterator[None]:
-        """End a loop over the versions without an error if the follower is closed. Otherwise say what is missing."""
+        """End a loop over the versions without an error if the follower is closed. Otherwise print `trouble` at its end."""
         try:
             yield
         except UserError:

@@ -1,4 +1,4 @@
-"""What a follower tells the user: why it waits, and which mistakes keep a program from working."""
+"""A follower's messages: the reason for a wait, and warnings of a missing `update` and of a blocked event loop."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from plesio.training.followers.shared import SharedWeights
 
 SAY_S = 5.0  # after waiting this long, a follower prints the reason
 BLOCKED_S = 1.0  # a follower warns when its waits have blocked an event loop for this long in total
-UNUSED_S = 30.0
+UNUSED_S = 30.0  # the time between two checks of `warn_if_unused`
 BLOCKS = (
     "waiting for a version at {} blocks the event loop, so no other coroutine runs; "
     "write `async for version in follower:`, or `await follower.wait_async()`"
