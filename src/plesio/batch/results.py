@@ -32,7 +32,7 @@ def split(values: Any, count: int) -> list[Any]:
 
 
 def is_columns(values: Any, count: int) -> bool:
-    """Return whether a result has the shape of several columns with a value for each of `count` records."""
+    """Return whether `values` looks like two or more columns, where each column has `count` values, one for each record."""
     return _length(values) > 1 and all(_length(column) == count for column in values)
 
 

@@ -64,7 +64,7 @@ def _note_removed_waiting(tx: PoolTransaction, stimulus: s.NodeUp) -> None:
 
 
 def _note_absent(tx: PoolTransaction, record: SlotRecord, running: int) -> None:
-    """Remember since when a slot without a connection runs this task. Only the slot's node reports that."""
+    """If a slot has no connection but runs the task `running`, remember since when. Only the slot's node reports this."""
     name, absent = record.name, tx.volatile.absent
     if name in tx.volatile.slots or running not in tx.tasks.leases.get(name, {}):
         absent.pop(name, None)

@@ -235,9 +235,10 @@ class SnapshotLost(Fact, frozen=True):
 
 
 class HighMomentum(Fact, frozen=True):
-    """An optimizer of the learner `name` has such a high momentum that an outer momentum can make the training unstable.
+    """An optimizer of the learner `name` has a high momentum. With an outer momentum, it can make the training unstable.
 
-    `averaging`: whether plain averaging replaces the outer optimizer from now on. It replaces only an adaptive one.
+    `averaging`: whether plain averaging replaces the outer optimizer from now on.
+    This happens only if the outer optimizer is adaptive.
     """
 
     name: str

@@ -48,7 +48,8 @@ def choose(
 def next_codec(codec: str, exchange_steps: int) -> str:
     """Return the codec for a learner's next pushes. `exchange_steps`: how many steps an exchange took with `codec`.
 
-    The more exact codec needs twice the time. A margin keeps the codec from changing back and forth.
+    An exchange takes twice as long with the more exact codec. The limits for changing the codec leave a margin,
+    so that the learner does not switch back and forth.
     """
     exact, small = BITS
     if exchange_steps > USUAL_EVERY / 2:

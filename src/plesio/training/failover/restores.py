@@ -125,7 +125,7 @@ def _skipped(start: str, files: Collection[str]) -> str:
 
 
 async def _histories(store: Store, run_dir: Path) -> list[list[bytes]]:
-    """Return the lines of the events in the database, those in the folder, and those that only this machine has."""
+    """Return the run's event logs, each as a list of lines: the database's, the folder's, and this machine's own."""
     path, own = run_dir / eventlog.FILE, run_dir / OWN_EVENTS
     histories = await StoredLog(store, path).read(), *(x.read_bytes() if last_seq(x) else b"" for x in (path, own))
     *shared, local = (history.splitlines(keepends=True) for history in histories)

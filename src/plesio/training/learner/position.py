@@ -116,9 +116,10 @@ class PositionTracker:
 
 
 class BatchesPerStep:
-    """Measures how many batches of one loader a step takes.
+    """Measures how many batches of one loader the script uses in one step.
 
-    `earlier`: the mean before this learner joined. `pending`: the batches since the last step.
+    `earlier`: the mean number of batches per step before this learner joined.
+    `pending`: how many batches the script has got since the last step.
     `skipped`: whether this learner has skipped batches of the loader.
     """
 

@@ -283,7 +283,7 @@ class RateChecks:
         self._check = functools.cache(lambda name: RateCheck(script.engine, run, name, learners))
 
     def after_step(self, optimizer: Optimizer, steps: int, epoch: int) -> None:
-        """Call this after each step outside of a replay. See RatePoint for the arguments."""
+        """Call this after each step, but not during a replay. RatePoint explains `steps` and `epoch`."""
         optimizers = self._script.optimizers
         rates = [float(group["lr"]) for group in optimizer.param_groups if isinstance(group.get("lr"), Real)]
         if optimizer in optimizers and not self._script.engine.replica.layout.places:
