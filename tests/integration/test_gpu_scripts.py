@@ -42,10 +42,25 @@ def test_learners_shuffle_alike_on_their_gpus(tmp_path: Path) -> None:
 @pytest.mark.parametrize("habit", ["step captured", "step captured early"])
 def test_an_optimizers_step_in_a_cuda_graph_is_refused(habit: str, tmp_path: Path) -> None:
     ran = train(tmp_path, habit)
-    assert ran.returncode == 1 and "captures `optimizer.step()` in a CUDA graph" in ran.stderr
+    assert ran.returncode == 2 and "captures `optimizer.step()` in a CUDA graph" in ran.stderr
 
 
 def test_a_restarted_learner_keeps_the_gradients_of_its_cuda_graph(tmp_path: Path) -> None:
     """A graph writes into the tensors that it has captured. If plesio removed them, the steps would change nothing."""
     ran = train(tmp_path, "backward captured", "--strategy", "sync", "--chaos", "kill learner-1 at 300 tokens")
     assert all(has_gradient for *_, has_gradient in batches(tmp_path, ran))
+
+
+def test_clipping_in_a_cuda_graph_gets_a_warning(tmp_path: Path) -> None:
+    ran = train(tmp_path, "clipping captured", "--strategy", "sync")
+    assert batches(tmp_path, ran) and "clips its gradients in a CUDA graph" in ran.stderr
+
+
+@pytest.mark.parametrize("habit", ["graphed", "compiled"])
+def test_torch_may_capture_a_prepared_model(habit: str, tmp_path: Path) -> None:
+    batches(tmp_path, train(tmp_path, habit))
+
+
+def test_a_model_with_statistics_must_be_on_the_gpu_before_prepare(tmp_path: Path) -> None:
+    ran = train(tmp_path, "moved late")
+    assert ran.returncode == 2 and "move the model first" in ran.stderr

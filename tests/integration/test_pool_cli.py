@@ -188,6 +188,20 @@ def test_slots_draw_their_own_numbers_unless_an_imported_module_sets_a_seed(tmp_
     assert (first[0] == second[0], first[1] == second[1]) == (seeds, seeds)
 
 
+@pytest.mark.gpu
+def test_an_imported_module_may_look_for_a_gpu_but_not_use_it(tmp_path: Path) -> None:
+    asks = "import torch\nassert torch.cuda.is_available()\ndef one(): return torch.ones(1, device='cuda').item()\n"
+    (tmp_path / "asks.py").write_text(asks)
+    (tmp_path / "uses.py").write_text(asks + "one()")
+    with ExitStack() as stack:
+        stack.callback((pool := Command(tmp_path, "up", "--listen", "127.0.0.1:0", "--workers", "0")).end)
+        pool.says("listens on")
+        words = ["worker", "--join", url(tmp_path), "--token-file", "runs/pool/token", "--slots", "1", "--import"]
+        assert "the import starts CUDA" in run(tmp_path, *words, "uses", code=2)
+        stack.callback(Command(tmp_path, *words, "asks").end)
+        assert stack.enter_context(attach(tmp_path / "runs/pool")).submit("asks:one").result(WAIT_S) == 1
+
+
 @pytest.mark.network
 @pytest.mark.parametrize(
     ("fn", "worker_folder"),

@@ -44,6 +44,8 @@ def main(habit: str) -> None:
     data = TensorDataset(x, torch.arange(SAMPLES))
     loader = DataLoader(data, BATCH, sampler=ShuffledOnGpu() if habit == "sampler" else None)
     model, batch = nn.Sequential(nn.Dropout(0.01), nn.Linear(8, 1)).cuda(), x[:BATCH].clone()
+    if habit == "moved late":
+        model.append(nn.BatchNorm1d(1)).cpu()
     optimizer = torch.optim.Adam(model.parameters(), 0.05, capturable=True)
 
     def loss_of(model: nn.Module, x: Tensor = x) -> Tensor:
@@ -51,6 +53,8 @@ def main(habit: str) -> None:
 
     def backward() -> None:
         loss_of(model, batch).backward()
+        if habit == "clipping captured":
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
 
     def step() -> None:
         optimizer.zero_grad()
@@ -60,9 +64,23 @@ def main(habit: str) -> None:
     train = captured(step, optimizer) if habit == "step captured early" else step
     run = plesio.join()
     model, optimizer, loader = run.prepare(model, optimizer, loader, evaluate=loss_of)
+    if habit == "graphed":  # it only takes batches of one size, but in eval mode, it calls the original
+        torch.cuda.make_graphed_callables(model, (batch.clone(),))
+    if habit == "moved late":
+        model.cuda()
+    if habit == "compiled":
+        forward = torch.compile(lambda x: loss_of(model, x), backend="cudagraphs")
+
+        def train() -> None:
+            torch.compiler.cudagraph_mark_step_begin()
+            optimizer.zero_grad()
+            (loss := forward(batch)).backward()
+            optimizer.step()
+            run.log(loss=loss)
+
     if habit == "step captured":
         train = captured(step, optimizer)
-    if habit == "backward captured":
+    if habit in ("backward captured", "clipping captured"):
         replay = captured(backward, optimizer)
 
         def train() -> None:

@@ -26,6 +26,7 @@ from plesio.errors import UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS
 from plesio.pool.worker import copies, modules
 from plesio.pool.worker.functions import Functions, NotImportable
+from plesio.processes.broken_gpu import is_gpu_broken
 
 CHECK = f"{__name__}:check"
 # Two names of `apply`, one for each of the user's functions, because the pool measures durations for each name.
@@ -259,6 +260,8 @@ class _Work:
                 self.lines.append(value)
 
     def _add_dead(self, position: int, kind: str, error: BaseException) -> None:
+        if is_gpu_broken():  # all further records would fail, too; the task counts as a crash
+            raise error
         index = self.index + position if isinstance(self.index, int) else self.index[position]
         message = describe(error)
         if kind == records.RAISED and isinstance(error, OSError | ImportError):  # the record may work on another machine

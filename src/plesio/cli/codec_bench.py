@@ -34,11 +34,11 @@ def bench(texts: list[str], values: int, threads: int, rounds: int, device: str,
     before = torch.get_num_threads()
     torch.set_num_threads(threads)
     try:
-        rows = []
+        rows, tensor = [], normal_values(values).to(device)
         for codec in codecs:
             if not as_json:
                 print(f"plesio: measuring {codec!r}", file=sys.stderr)
-            rows.append(measure(codec, normal_values(values).to(device), rounds))
+            rows.append(measure(codec, tensor, rounds))
     finally:
         torch.set_num_threads(before)
     if as_json:

@@ -7,6 +7,7 @@ import os
 import re
 import secrets
 import socket
+import sys
 from pathlib import Path
 from typing import Literal
 
@@ -216,6 +217,7 @@ def join(
 
 
 def _import(module: str) -> None:
+    os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # else `torch.cuda.is_available()` spoils CUDA for all forks
     try:
         importlib.import_module(module)
         open_files.before_forks()
@@ -225,3 +227,5 @@ def _import(module: str) -> None:
         raise UserError(
             f"--import {module}: the import failed with {type(error).__name__}: {error}; {advice}"
         ) from error
+    if "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized():
+        raise UserError(f"--import {module}: the import starts CUDA, which then fails in all slots; leave out this option")

@@ -47,4 +47,7 @@ class Picks(Stage, ABC):
     def add(self, side: Payload, inner: Tensor, into: Tensor, weight: float) -> None:
         flat = into.view(-1)
         indices = self.indices(side, flat.numel()).to(flat.device)
-        flat.index_add_(0, indices, inner.to(flat), alpha=weight)
+        if flat.device.type == "cpu":
+            flat.index_add_(0, indices, inner.to(flat), alpha=weight)
+        else:  # there, index_add_ uses atomic additions, which turn the smallest numbers into 0
+            flat[indices] = flat[indices].add_(inner.to(flat), alpha=weight)

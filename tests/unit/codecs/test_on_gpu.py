@@ -65,8 +65,9 @@ def test_a_gpu_decodes_the_same_values_as_a_cpu(text: str, dtype: torch.dtype) -
         accumulate(packet, expected, -1.0)
         assert torch.equal(total.cpu(), expected), what
         accumulate(packet, total, 0.3)
-        accumulate(packet, expected, 0.3)
-        torch.testing.assert_close(total.cpu(), expected)
+        # With 16 bits, a CPU rounds the weight and the product, too. A GPU rounds only the sum, as this line does.
+        exact = expected.to(torch.promote_types(dtype, torch.float32)).add(decode(packet), alpha=0.3)
+        torch.testing.assert_close(total.cpu(), exact.to(dtype), msg=lambda text, what=what: f"{what}: {text}")
 
 
 @pytest.mark.parametrize("text", ["ef(int8)", "ef(int4)", "ef(sign)", "ef(topk(1/16)+int4)"])

@@ -279,3 +279,10 @@ def test_extra_state_that_changes_causes_one_warning(capsys: Any) -> None:
         model.scale, changes.due = scale, True
         changes.check()
         assert capsys.readouterr().err.count("`get_extra_state` in Scaled") == warnings
+
+
+def test_sharded_parameters_need_ranks() -> None:
+    model = nn.Linear(2, 2)
+    model.weight._local_tensor = model.weight[:1]  # as in a DTensor
+    with pytest.raises(UserError, match="plesio run --ranks"):
+        Replica([model], [torch.optim.SGD(model.parameters())], None)

@@ -9,16 +9,20 @@ import torch
 
 from plesio.errors import UserError
 from plesio.training.learner.replica import Replica
+from plesio.training.prepared.losses import call_after_backward
 from plesio.training.tensors import graphs
 
 
 @pytest.fixture
 def graph(monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(graphs, "_hooks", [])
-    kind = type("Graph", (), {"capture_begin": lambda self, pool=None: None, "capture_end": lambda self: None})
+    monkeypatch.setattr(graphs, "after_backward", [])
+    monkeypatch.setattr(graphs, "_with_backward", set())
+    kind = type("Graph", (), dict.fromkeys(("capture_begin", "capture_end", "replay"), lambda self, pool=None: None))
     monkeypatch.setattr(torch.cuda, "CUDAGraph", kind)
     monkeypatch.delattr(torch.accelerator, "Graph", raising=False)
     monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     graphs.watch()
     return kind()
 
@@ -54,3 +58,16 @@ def test_a_graph_of_torch_compile_keeps_no_gradient(graph: Any) -> None:
     parameter.backward()
     graphs.drop_gradient(parameter)
     assert parameter.grad is None
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_a_replay_is_reported_if_the_graph_has_a_backward_pass(graph: Any, trains: bool) -> None:
+    model, calls, backward = torch.nn.Linear(1, 1, bias=False), [], torch.autograd.backward
+    graph.capture_begin()
+    loss = model(torch.ones(1))
+    if trains:
+        loss.backward()
+    graph.capture_end()
+    call_after_backward(model, lambda: calls.append(1))
+    graph.replay()
+    assert len(calls) == trains and graphs.replays_backward() == trains and torch.autograd.backward is backward

@@ -64,6 +64,14 @@ def test_torchscript_compiles_a_prepared_model_and_its_copy() -> None:
     assert learner.script.samples == 1
 
 
+def test_a_logged_loss_may_be_overwritten() -> None:
+    """A CUDA graph writes each loss into the same tensor."""
+    script, loss = Learner(Dealer(), 0).script, torch.ones(())
+    script.log({"loss": loss})
+    loss.zero_()
+    assert script._loss == 1
+
+
 def test_a_pickled_model_takes_new_hooks_in_another_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.utils.hooks.RemovableHandle, "next_id", 0)
     model, calls = pickle.loads(pickle.dumps(Learner(Dealer(), 0).model)), []

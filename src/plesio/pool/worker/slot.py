@@ -30,6 +30,7 @@ from plesio.pool.worker.functions import Functions, NotImportable, describe_erro
 from plesio.pool.worker.interrupts import interrupt, is_in_asyncio
 from plesio.pool.worker.settings import ConcurrentCalls, QueuedTask, SlotSettings
 from plesio.pool.worker.status import STUCK_S, SlotStatus
+from plesio.processes.broken_gpu import is_gpu_broken
 from plesio.processes.child import handle_sigterm
 from plesio.values import SegmentStore, decode, decode_call, encode
 from plesio.wire.blocking import BlockingChannel, connect
@@ -313,6 +314,8 @@ class WorkerSlot:
     def fail(self, item: QueuedTask, kind: str, message: str, error: BaseException | None = None) -> None:
         """Report that a task failed. `kind`: a constant from core/failures.py. `error`: what the task raised."""
         self.current = 0  # from now on, the signal handlers raise no exception: the task has ended
+        if kind == failures.RAISED and is_gpu_broken():
+            kind, self.leaving = failures.CRASHED, True
         known, message = self.settings, message[-MESSAGE_LENGTH:].encode(errors="backslashreplace").decode()
         classes, data = ((), b"") if error is None else (exceptions.raised_classes(error), exceptions.pack(error))
         try:
@@ -373,8 +376,6 @@ class WorkerSlot:
             self.decline_tasks()
             assert self.channel is not None
             self.channel.close()
-
-    # -- signals
 
     def _on_term(self, *_: Any) -> None:
         self.leaving = True

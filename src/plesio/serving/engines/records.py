@@ -15,6 +15,7 @@ import numpy as np
 
 from plesio import torch_modules
 from plesio.batch import results, work
+from plesio.processes.broken_gpu import is_gpu_broken
 from plesio.serving.batching import WaitingRecord, next_batch
 from plesio.serving.engines.base import InvalidRequest
 from plesio.serving.engines.isolation import StreamThread, is_free, locks_of
@@ -314,6 +315,8 @@ class RecordEngine:
     def _raised(self, id: int, error: BaseException) -> RequestOutput:
         """Fail a request. Log each stack once, without the exception's message, which may contain a client's data."""
         stack = "".join(traceback.format_tb(error.__traceback__))
+        if is_gpu_broken():  # all further requests would fail, too
+            raise SystemExit(f"this replica ends, because its GPU has failed at:\n{stack}")
         if stack not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged.add(stack)
             print(f"a request has failed with {type(error).__name__} at:\n{stack}", file=sys.stderr, flush=True)

@@ -17,6 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from plesio.processes import logs
 from plesio.training.learner.clip_calls import clip_calls
+from plesio.training.tensors import graphs
 from plesio.training.tensors.optimizers import LARGEST_LIMIT, Clip, are_valid
 
 WATCHED_STEPS = 20  # in this many first steps, a learner looks for other changes of its gradients
@@ -29,7 +30,11 @@ OWN_GRADIENT = (
     "To clip the mean, call torch's clip_grad_norm_ or clip_grad_value_ as the last change before the step"
 )
 IN_GROUP = "with --ranks, each learner clips its own gradient, while DDP would clip the mean of all learners' gradients"
-Mark = tuple[float, float] | None  # the norm and the sum of a gradient; None: there is no dense gradient
+IN_GRAPH = (
+    "the script clips its gradients in a CUDA graph. So each learner clips its own gradient, while DDP would clip the mean. "
+    "To clip the mean, call clip_grad_norm_ or clip_grad_value_ after each replay"
+)
+Mark = tuple[float, float] | None  # the norm and the sum of a gradient; None: there is no dense gradient to read
 
 
 @dataclass
@@ -75,6 +80,9 @@ class Clipping:
             return None
         if self._in_group:
             self._warn(IN_GROUP)
+            return None
+        if graphs.is_capturing():
+            self._warn(IN_GRAPH)
             return None
         if any(id(p) not in self._index or p.grad.is_sparse for p in parameters if p.grad is not None):
             return None
@@ -136,7 +144,7 @@ class Clipping:
     def _mark(self, index: int) -> Mark:
         """Return numbers that change when the gradient changes. Torch does not count writes through `grad.data`."""
         gradient = self._parameters[index].grad
-        if gradient is None or gradient.is_sparse:
+        if gradient is None or gradient.is_sparse or graphs.is_capturing():
             return None
         values, dtype = gradient.detach(), _wide(gradient)
         norm, total = torch.stack([torch.linalg.vector_norm(values, dtype=dtype), values.sum(dtype=dtype)]).real.tolist()

@@ -49,6 +49,8 @@ class Replica:
         self.models, self._configs = models, UploadedConfigs(models)
         self.evaluate, self._has_checkpoint = evaluate, any(map(has_stepped, optimizers))
         tensors = tensors_of(models, (p for o in optimizers for group in o.param_groups for p in group["params"]))
+        if not fragment and any(shards.local(x) is not x for x in tensors.trained.values()):
+            raise UserError("the model has sharded parameters, as FSDP makes them; start it with `plesio run --ranks N`")
         self.buffers = {name: shards.local(tensor) for name, tensor in tensors.kept.items()}
         self.base_buffers, self._unmerged = buffers.copy(self.buffers), UnmergedBuffers()
         self.undone_buffer = ""  # the first buffer that `evaluate` has changed

@@ -23,6 +23,7 @@ from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.prepared.script import PreparedScript
 from plesio.training.protocol import NOT_TRAINED
+from plesio.training.tensors import graphs
 from plesio.training.tensors.shards import local_gradient
 
 MAX_FILLERS = 64  # the most fillers in a row, unless the script is known to have larger groups
@@ -166,7 +167,7 @@ class Accumulation:
         engine = self._script.engine
         if not (self.fills and self._left_over and engine.participant.units.working) or engine.participant.units.lost:
             return 0
-        if engine.replica.layout.places:  # the hooks of `fill` do not see the gradients of sharded parameters
+        if engine.replica.layout.places or graphs.replays_backward():  # the hooks of `fill` would not see the gradients
             return 0
         return max(self._group, min(batches, MAX_FILLERS)) - 1
 

@@ -20,6 +20,7 @@ from plesio.processes import logs
 from plesio.training.learner.loop import LearnerEngine
 from plesio.training.prepared import notes
 from plesio.training.protocol import TOO_LONG
+from plesio.training.tensors import graphs
 
 INPUT_STEPS = 4  # how many first steps `FirstInputs` compares
 OWN_SEED = (
@@ -90,7 +91,8 @@ class FirstInputs:
 
     def add(self, inputs: Any) -> None:
         """Note the arguments of a forward pass."""
-        for value in tree_leaves(inputs) if self._active and not torch.compiler.is_compiling() else ():
+        is_readable = self._active and not torch.compiler.is_compiling() and not graphs.is_capturing()
+        for value in tree_leaves(inputs) if is_readable else ():
             if isinstance(value, Tensor | np.ndarray):
                 with suppress(RuntimeError, TypeError):  # a tensor may be sparse, or have no values of its own, as in vmap
                     flat = value.reshape(-1)

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from plesio.errors import UserError
 from plesio.processes import logs
 from plesio.training.protocol import NOT_IN_MODEL
 from plesio.training.tensors import extra_states
@@ -26,6 +27,10 @@ CHANGED = (
     f"`prepare` got. So {NOT_IN_MODEL}, and each learner has its own values, which a restart does not restore. If "
     "this tensor is a moving average, keep it in a buffer, not in a new nn.Parameter. If you prune or extend the model, do "
     "so before `prepare`, in a new run each time"
+)
+MOVED = (
+    "the script has moved its model to {} after run.prepare(...), so the run would not get the values of {!r}; "
+    "move the model first, and then call `prepare`"
 )
 EXTRA_STATE = (
     "the result of `get_extra_state` in {} has changed, but a run keeps the one from run.prepare(...). So "
@@ -115,8 +120,10 @@ class ModelChanges:
         return alike and not is_mask and self._uses[id(old)] == 1 and not old.is_sparse and old.is_contiguous()
 
     def _warn(self) -> None:
-        """Name each tensor once that is new, or that has replaced one with other values."""
+        """Name each tensor once that is new, or that has replaced one with other values. Refuse a moved buffer."""
         lost = [x for x in self._slots() if x.place not in self._named and self._is_lost(x)]
+        if moved := [x for x in lost if x.place in self._known and x.tensor.device != self._known[x.place].tensor.device]:
+            raise UserError(MOVED.format(moved[0].tensor.device, moved[0].name))
         if lost:
             self._named |= {x.place for x in lost}
             logs.warn(CHANGED.format(", ".join(repr(x.name) for x in lost)))

@@ -7,7 +7,7 @@ import re
 import sys
 import time
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 import torch
@@ -16,6 +16,7 @@ from torch import Tensor
 from plesio.training.core.same_data import COMPARED_STEPS
 from plesio.training.learner.meter import COPY_S
 from plesio.training.prepared.batches import FirstInputs, size_of, tokens_in
+from plesio.training.tensors import graphs
 
 # Autograd's nodes whose result is a multiple of a scalar, if that scalar is their only input with a gradient.
 SCALING = re.compile(r"(Mul|Div|Neg|Mean|Sum|ToCopy|Clone)Backward\d")
@@ -103,22 +104,26 @@ def _listeners() -> weakref.WeakSet[GuessedLoss]:
 
 
 @functools.cache
-def _hide_from_torchscript() -> None:
-    """Remove the hooks of LossFinder while `torch.jit.script` runs, because it would try to compile them."""
-    if not hasattr(torch.jit, "_recursive"):  # torch is removing TorchScript
-        return
-    real = torch.jit._recursive.create_script_module
+def _hide_hooks() -> None:
+    """Remove the hooks of LossFinder while `torch.jit.script` or `make_graphed_callables` runs. Both fail on hooks."""
+    if hasattr(torch.jit, "_recursive"):  # torch is removing TorchScript
+        torch.jit._recursive.create_script_module = _without_hooks(torch.jit._recursive.create_script_module)
+    torch.cuda.make_graphed_callables = _without_hooks(torch.cuda.make_graphed_callables)
 
+
+def _without_hooks(real: Callable[..., Any]) -> Any:
     @functools.wraps(real)
-    def create(model: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
-        hooks = {part: part._forward_hooks.pop(HOOK_ID) for part in model.modules() if HOOK_ID in part._forward_hooks}
+    def call(*args: Any, **kwargs: Any) -> Any:
+        given = (x for first in (*args[:1], kwargs.get("callables")) for x in (first if type(first) is tuple else [first]))
+        parts = (part for model in given if isinstance(model, torch.nn.Module) for part in model.modules())
+        hooks = {part: part._forward_hooks.pop(HOOK_ID) for part in parts if HOOK_ID in part._forward_hooks}
         try:
-            return real(model, *args, **kwargs)  # type: ignore[no-untyped-call]
+            return real(*args, **kwargs)
         finally:
             for part, hook in hooks.items():
                 part._forward_hooks[HOOK_ID] = hook
 
-    torch.jit._recursive.create_script_module = create  # type: ignore[assignment]
+    return call
 
 
 class CountingScript(Protocol):
@@ -133,6 +138,14 @@ class CountingScript(Protocol):
     def log(self, values: dict[str, Any]) -> None: ...
 
 
+def call_after_backward(model: torch.nn.Module, listener: Callable[[], None]) -> None:
+    """Call `listener` at least once for each backward pass through the model, and for each replay of one."""
+    trained = [p for p in model.parameters() if p.requires_grad]  # the first and the last notice each backward pass
+    for parameter in {id(p): p for p in (*trained[:1], *trained[-1:])}.values():
+        parameter.register_post_accumulate_grad_hook(lambda _: listener())  # type: ignore[no-untyped-call]
+    graphs.after_backward.append(listener)
+
+
 class LossFinder:
     """A forward hook that counts the samples or tokens in the model's inputs, and finds the loss in its output.
 
@@ -145,7 +158,7 @@ class LossFinder:
     def watch(self, model: torch.nn.Module) -> None:
         """Hook into the model. In a pickled model, an id from `register_forward_hook` could collide with a later hook's."""
         model._forward_hooks[HOOK_ID], model._forward_hooks_with_kwargs[HOOK_ID] = self, True
-        _hide_from_torchscript()
+        _hide_hooks()
 
     def __call__(self, model: torch.nn.Module, args: Any, kwargs: Any, output: Any) -> None:
         script, inputs = self.script, args or kwargs
@@ -156,10 +169,15 @@ class LossFinder:
         if loss is None and model.training:
             script.guess.offer(output)
         if isinstance(loss, Tensor) and model.training:
-            script.log({"loss": loss.detach().clone()})  # the script may divide it in place
+            script.log({"loss": loss})
 
     def __reduce__(self) -> Any:
         return functools.partial, (sys.audit, "plesio.forward")  # in a pickled copy, the hook does nothing
+
+
+def own_copy(loss: Any) -> Any:
+    """Copy a tensor. The script may divide it in place, and the next replay of a CUDA graph overwrites it."""
+    return loss.detach().clone() if isinstance(loss, Tensor) else loss
 
 
 class LossCopier:

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from typing import Any, Protocol
 
 import torch
-from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
@@ -24,7 +23,7 @@ from plesio.training.prepared.changes import ModelChanges, warn_of_queues
 from plesio.training.prepared.checkpoints import LoadedWeights, Resumption
 from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits, ReplayedEdits
 from plesio.training.prepared.kept import KeptState
-from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder
+from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder, call_after_backward, own_copy
 from plesio.training.prepared.rates import EpochRates, RateChecks
 from plesio.training.prepared.restarts import Plateaus, StaleCopies
 from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow
@@ -108,9 +107,7 @@ class PreparedScript:
         self._hooked.skipping = self.late
         for model in models:
             LossFinder(self).watch(model)
-            trained = [p for p in model.parameters() if p.requires_grad]  # the first and the last notice each backward pass
-            for parameter in {id(p): p for p in (*trained[:1], *trained[-1:])}.values():
-                parameter.register_post_accumulate_grad_hook(self._after_backward)  # type: ignore[no-untyped-call]
+            call_after_backward(model, self._after_backward)
         follow(self, 1 if loads else self.learners)
         call_for_new(Optimizer, self.new_optimizers.add)
 
@@ -306,10 +303,10 @@ class PreparedScript:
 
     def log(self, values: dict[str, Any]) -> None:
         """Keep values for the run's table and report. The value `loss` is the training loss."""
-        self._loss = values.pop("loss", self._loss)
+        self._loss = own_copy(values.pop("loss")) if "loss" in values else self._loss
         self.engine.log(values)
 
-    def _after_backward(self, _: Tensor) -> None:
+    def _after_backward(self) -> None:
         self.activity += 1
         self.engine.meter.backwards += 1
 

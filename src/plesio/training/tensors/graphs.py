@@ -5,6 +5,9 @@ from __future__ import annotations
 import functools
 import sys
 import traceback
+import weakref
+from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -20,6 +23,8 @@ CAPTURED = (
     "after each replay"
 )
 _hooks: list[RemovableHandle] = []  # the hook of the newest capture; empty if the script has captured no graph
+_with_backward = weakref.WeakSet[Any]()  # the graphs that have captured a backward pass
+after_backward: list[Callable[[], None]] = []  # are called after each replay of such a graph
 
 
 def watch() -> None:
@@ -29,22 +34,45 @@ def watch() -> None:
 
 
 def _watch(kind: Any) -> None:
-    """Replace two methods of a graph's class, because the oldest supported torch has no hooks for a capture."""
-    begin, end = kind.capture_begin, kind.capture_end
+    """Replace three methods of a graph's class, because the oldest supported torch has no hooks for them."""
+    begin, end, real_replay, capture = kind.capture_begin, kind.capture_end, kind.replay, ExitStack()
 
     @functools.wraps(begin)
-    def capture_begin(*args: Any, **kwargs: Any) -> None:
-        begin(*args, **kwargs)
+    def capture_begin(graph: Any, *args: Any, **kwargs: Any) -> None:
+        begin(graph, *args, **kwargs)
+        _with_backward.discard(graph)
         if not _is_by_compiler():
             _remove_hook()
             _hooks[:] = [register_optimizer_step_pre_hook(_refuse)]
+            capture.callback(setattr, torch.autograd, "backward", torch.autograd.backward)
+            torch.autograd.backward = _noting(torch.autograd.backward, graph)
 
     @functools.wraps(end)
     def capture_end(*args: Any, **kwargs: Any) -> None:
         _remove_hook()
+        capture.close()
         end(*args, **kwargs)
 
-    kind.capture_begin, kind.capture_end = capture_begin, capture_end
+    @functools.wraps(real_replay)
+    def replay(graph: Any) -> None:
+        real_replay(graph)
+        for listener in after_backward if graph in _with_backward else ():
+            listener()
+
+    kind.capture_begin, kind.capture_end, kind.replay = capture_begin, capture_end, replay
+
+
+def _noting(backward: Callable[..., None], graph: Any) -> Callable[..., None]:
+    def noting(*args: Any, **kwargs: Any) -> None:
+        _with_backward.add(graph)
+        backward(*args, **kwargs)
+
+    return noting
+
+
+def replays_backward() -> bool:
+    """Return whether the script has a graph with a backward pass. Its replays do not call the hooks of tensors."""
+    return bool(_with_backward)
 
 
 def _is_by_compiler() -> bool:
@@ -58,8 +86,13 @@ def _remove_hook() -> None:
         hook.remove()
 
 
+def is_capturing() -> bool:
+    """Return whether a graph captures this thread's kernels. They do not run yet, so nobody can read their results."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
 def _refuse(*_: Any) -> None:
-    if torch.cuda.is_current_stream_capturing():  # another thread may step during a capture
+    if is_capturing():  # another thread may step during a capture
         raise UserError(CAPTURED)
 
 
