@@ -141,6 +141,24 @@ def test_a_key_with_other_arguments_is_reported(client: Client, capsys: pytest.C
     wait_printed("calls math:gcd with other arguments")
 
 
+def test_a_key_with_a_future_compares_the_other_arguments(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
+    for second in (client.submit("math:gcd", 3), client.submit("math:gcd", 3), 3):
+        assert client.submit("math:lcm", 4, second, key="chain").result(WAIT_S) == 12
+    client.flush(WAIT_S)
+    assert "other arguments" not in capsys.readouterr().err
+    assert client.submit("math:lcm", 5, client.submit("math:gcd", 3), key="chain").result(WAIT_S) == 12
+    wait_printed("calls math:lcm with other arguments")
+
+
+def test_a_misspelt_topic_is_reported(client: Client, capsys: pytest.CaptureFixture[str]) -> None:
+    client.topic("sirens").subscribe("all")
+    for name in ("sirens", "metrics"):
+        client.topic(name).publish(1).result(WAIT_S)
+    assert "drops its messages" not in capsys.readouterr().err
+    client.topic("siren").publish(1).result(WAIT_S)
+    wait_printed("drops its messages; did you mean 'sirens'")
+
+
 def test_a_look_at_a_key_does_not_release_the_task_of_a_held_future(client: Client) -> None:
     held, dropped = (client.submit("os:urandom", 16, key=key) for key in ("held", "dropped"))
     assert client.follow_key("held").result(WAIT_S) == held.result(WAIT_S) != dropped.result(WAIT_S)

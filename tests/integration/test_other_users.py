@@ -28,7 +28,7 @@ from plesio.pool.client import embedded
 from plesio.pool.client.functions import from_anywhere
 from plesio.runs import code
 from plesio.training.core.spec import RunSpec
-from plesio.training.followers.shared import private_root, try_lock
+from plesio.training.followers.shared import SharedWeights, private_root, try_lock
 from plesio.training.launch import run_lock
 from plesio.training.remote import commands
 from plesio.training.reports.files import replace
@@ -282,6 +282,26 @@ def test_followers_do_not_share_weights_below_a_planted_folder(public: Path, mon
     monkeypatch.setenv("PLESIO_FOLLOW_DIR", str(public / "planted"))
     with pytest.raises(UserError, match="planted belongs to the user"):
         private_root()
+
+
+@pytest.mark.parametrize("during_the_sweep", [False, True])
+def test_a_follower_deletes_nothing_behind_a_link_that_replaces_its_folder(
+    tmp_path: Path, during_the_sweep: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home, root = made(tmp_path / "home", 0o700, os.getuid()), made(tmp_path / "root", 0o700, os.getuid())
+    (shared := SharedWeights(root, "run")).open()
+    for folder in (home, root):
+        (folder / "thesis").mkdir()
+
+    def plant() -> None:
+        root.rename(tmp_path / "deleted")
+        root.symlink_to(home)
+
+    listed = Path.iterdir
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "iterdir", lambda path: (list(listed(path)), plant())[0]) if during_the_sweep else plant()
+        shared.close()
+    assert root.is_symlink() and list(home.rglob("*")) == [home / "thesis"]
 
 
 @as_root

@@ -639,13 +639,14 @@ def test_the_pool_tells_a_receiver_that_its_subscription_is_removed(client: Clie
     [
         ("invoices", "invocies", True), ("chores", "chore", True), ("new_mail", "New-Mail", True),
         ("reply-1017", "reply-1018", False), ("images-todo", "images-done", False), ("jobs-gpu", "jobs-cpu", False),
-        ("encode", "decode", False),
+        ("encode", "decode", False), ("pages/oncall", "pages", True), ("news/paper", "paper", True),
     ],
 )  # fmt: skip
 def test_the_pool_suggests_a_name_to_the_receiver_of_a_misspelt_queue(
     client: Client, filled: str, awaited: str, is_misspelt: bool
 ) -> None:
-    client.queue(filled).put(1).result(WAIT_S)
+    topic, _, subscription = filled.partition("/")
+    (client.topic(topic).subscribe(subscription) if subscription else client.queue(filled)).put(1).result(WAIT_S)
     number = str(client._connection.submitter.submissions.number)
 
     async def main() -> None:

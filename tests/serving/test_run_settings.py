@@ -15,7 +15,7 @@ import transformers
 
 from chaos.waiting import wait_for
 from plesio.errors import ModelMismatch, UserError
-from plesio.serving import loading
+from plesio.serving import loading, stage_loading
 from plesio.serving.messages import ReplicaSettings
 from plesio.training.followers.loading import end_tokens, match_configs
 from plesio.training.synchronizer.state_checks import check_files
@@ -217,9 +217,14 @@ def test_a_runs_model_is_built_from_a_replaced_config(tmp_path: Path, monkeypatc
         with loading._folder(ReplicaSettings(model=str(tmp_path), follow=str(tmp_path))) as folder:
             return Path(folder, "config.json").read_bytes()
 
+    (tmp_path / "run.json").touch()
     assert config() == b"of a learner"
     (tmp_path / "config.json").write_bytes(b'"of the user"')
     assert config() == b'"of the user"'
     (tmp_path / "config.json").write_text('{"attn_implementation": "someone/kernel"}')
     with pytest.raises(UserError, match="may name code"):
         config()
+    with pytest.raises(UserError, match="may name code"):
+        loading.load(ReplicaSettings(model=str(tmp_path)))  # as for a run with ranks, which cannot be followed
+    with pytest.raises(UserError, match="may name code"):
+        stage_loading.load(ReplicaSettings(model=str(tmp_path), stages=2), print, print)

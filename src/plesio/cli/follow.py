@@ -17,7 +17,7 @@ from plesio.cli.output import print_json, say
 from plesio.errors import PlesioError, UserError
 
 LATEST = "latest"
-CHECKPOINT = re.compile(r"(\d{6,})-version-\d+")  # the first number counts the checkpoints, because versions can repeat
+CHECKPOINT = re.compile(r"(\d{6,})-version--?\d+")  # the first number counts the checkpoints, because versions can repeat
 FILES = re.compile(r"model(-\d+)?\.safetensors|(generation_)?config(-\d+)?\.json")
 
 

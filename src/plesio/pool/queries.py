@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from os.path import commonprefix
 from typing import Any
 
 from msgspec import json
@@ -30,6 +28,7 @@ from plesio.pool.core.options import (
     name_of,
     queue_of,
 )
+from plesio.pool.core.queues import is_misspelt
 from plesio.pool.core.resources import explain_overuse, explain_unmet
 from plesio.pool.core.retention import explain_missing
 from plesio.pool.core.schedule import avoided_nodes
@@ -289,26 +288,24 @@ def _missing_queues(state: PoolState, client: int) -> Iterator[tuple[str, str]]:
     for name in awaited:
         if name in state.volatile.unsubscribed:
             yield f"removed {name}", f"waiting for a message, but subscription {name!r} was removed; call subscribe again"
-        elif name == awaited[0] and name not in tasks.queues and (head := _next_in_similar_queue(state, name)):
+        elif name != awaited[0] or name in tasks.queues:
+            continue
+        elif head := _next_in_subscription(state, name) or _next_in_similar_queue(state, name):
             other = f"did you mean {head.recipe.queue!r}, where message {name_of(head.id)} waits?"
             yield f"missing {name}", f"waiting for a message, but queue {name!r} does not exist yet; {other}"
 
 
 def _next_in_similar_queue(state: PoolState, name: str) -> TaskRecord | None:
     ready = islice(state.durable.tasks.ready_queues.values(), MAX_ROWS)
-    return next(filter(None, (x.head() for x in ready if not x.for_slots and _is_misspelt(name, x.queue))), None)
+    return next(filter(None, (x.head() for x in ready if not x.for_slots and is_misspelt(name, x.queue))), None)
 
 
-def _is_misspelt(name: str, other: str) -> bool:
-    """Return whether two names differ by one typo. Digits and short words do not count, as in 'reply-7' or 'jobs-gpu'."""
-    own, theirs = (re.split(r"[\W_]", x.lower()) for x in (name, other))
-    if len(own) != len(theirs) or len(pairs := [pair for pair in zip(own, theirs, strict=True) if pair[0] != pair[1]]) > 1:
-        return False
-    if not pairs:  # only the case or the separators differ
-        return True
-    a, b = (word[len(commonprefix(pairs[0])) :] for word in pairs[0])
-    is_slip = a[1:] in (b, b[1:]) or a == b[1:] or a == b[1::-1] + b[2:]
-    return is_slip and "".join(pairs[0]).isalpha() and max(map(len, pairs[0])) > 3
+def _next_in_subscription(state: PoolState, name: str) -> TaskRecord | None:
+    """Return a message of a subscription that has this name, or whose topic has it."""
+    topics = islice(state.durable.topics.items(), MAX_ROWS)
+    queues = {queue_of(topic, x) for topic, names in topics for x in names if name in (topic, x)}
+    ready = islice(state.durable.tasks.ready_queues.values(), MAX_ROWS)
+    return next(filter(None, (x.head() for x in ready if x.queue in queues)), None)
 
 
 def _with_unleased(state: PoolState) -> str:

@@ -24,7 +24,7 @@ from plesio.serving.engines.prompts import Vocabulary
 from plesio.serving.engines.records import RecordEngine
 from plesio.serving.messages import ReplicaSettings
 from plesio.serving.shrinking import plain_values
-from plesio.serving.sources import is_code
+from plesio.serving.sources import is_code, is_run
 from plesio.training.config_checks import check_config
 from plesio.training.followers.follower import Follower, follow
 
@@ -141,10 +141,22 @@ def follow_run(settings: ReplicaSettings, *modules: torch.nn.Module) -> Follower
         raise TlsRefused(f"{error}; give `plesio serve` the followed run's TLS files with --follow-tls") from None
 
 
+def read_run_config(model: str) -> bytes:
+    """Return the config.json in a run's folder, or b''. Raises UserError if it may name code; it can be a stranger's."""
+    if not (is_run(model) and (own := Path(model, "config.json")).is_file()):
+        return b""
+    try:
+        check_config(own.name, config := permissions.read(own))
+    except CodecError as error:
+        raise UserError(f"cannot use {own}: {error}") from None
+    return config
+
+
 @contextlib.contextmanager
 def _folder(settings: ReplicaSettings) -> Iterator[str]:
     """Yield what `from_pretrained` can read. For a run, this is a temporary folder with its newest committed version."""
     if settings.model != settings.follow:
+        read_run_config(settings.model)  # for its check
         yield settings.model
         return
     with follow_run(settings) as weights:
@@ -154,12 +166,8 @@ def _folder(settings: ReplicaSettings) -> Iterator[str]:
             f"{settings.model} has no config.json from the transformers library, so plesio cannot build its model; write a "
             f"class that builds it, and run `plesio serve FILE.py:CLASS --follow {settings.model}`"
         )
-    if (own := Path(settings.model, "config.json")).is_file():  # the user may have replaced the one that a learner sent
-        files = files | {"config.json": permissions.read(own)}
-        try:
-            check_config(own.name, files["config.json"])  # somebody else may have made the run's folder
-        except CodecError as error:
-            raise UserError(f"cannot use {own}: {error}") from None
+    if own := read_run_config(settings.model):  # the user may have replaced the one that a learner sent
+        files = files | {"config.json": own}
     with tempfile.TemporaryDirectory() as folder:
         for name in ("config.json", "model.safetensors"):
             Path(folder, name).write_bytes(files[name])

@@ -42,6 +42,7 @@ HELD_UP = (
     "a new version waits for a long request, or for a client that reads its stream slowly. New streams and requests with "
     "several texts wait, too; use shorter streams, or more --replicas"
 )
+UNTRAINED = "the run has committed no training yet, so the first answers come from its initial weights"
 SAME_SHAPES = "two modules have the same shapes, so plesio cannot check that each gets the right weights"
 
 
@@ -99,6 +100,9 @@ class NewVersions:
                 raise
             mend = f"{self._order()}, and keep modules that the run does not train in a list"
             raise ModelMismatch(f"{error}. {mend}") from None
+
+    def untrained_notice(self) -> str:
+        return "" if self._weights.version else UNTRAINED
 
     def order_notice(self) -> str:
         """Return a warning if two modules have the same shapes, so that they could get each other's weights; or ''."""
@@ -222,7 +226,8 @@ def _start(
     else:
         version = versions.start()
         checksums[contents.RUN] = versions.run_id
-        for notice in filter(None, (versions.order_notice(), versions.frozen_notice(), versions.unused_notice())):
+        notices = versions.untrained_notice, versions.order_notice, versions.frozen_notice, versions.unused_notice
+        for notice in filter(None, (find() for find in notices)):
             say(notice)
     send(m.ReplicaContents(checksums))
     if settings.int8 or settings.prune:

@@ -31,6 +31,7 @@ def load(settings: ReplicaSettings, send: Callable[[Any], None], say: Callable[[
     from plesio.serving.engines.stages import FirstStage, LaterStage, StageRunner
 
     transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call,unused-ignore]
+    loading.read_run_config(settings.model)  # for its check
     folder = _folder(settings.model)
     version = files_version(folder) + version_suffix(settings)
     config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from os.path import commonprefix
+
 from msgspec.structs import asdict, replace
 
 from plesio.pool.core import facts as f
@@ -60,3 +63,15 @@ def subscribe(tx: PoolTransaction, stimulus: s.SubscribeTopic) -> None:
         if len(tx.volatile.unsubscribed) >= MAX_REMOVED:
             tx.volatile.unsubscribed.clear()
         tx.volatile.unsubscribed.add(queue)
+
+
+def is_misspelt(name: str, other: str) -> bool:
+    """Return whether two names differ by one typo. Digits and short words do not count, as in 'reply-7' or 'jobs-gpu'."""
+    own, theirs = (re.split(r"[\W_]", x.lower()) for x in (name, other))
+    if len(own) != len(theirs) or len(pairs := [pair for pair in zip(own, theirs, strict=True) if pair[0] != pair[1]]) > 1:
+        return False
+    if not pairs:  # only the case or the separators differ
+        return True
+    a, b = (word[len(commonprefix(pairs[0])) :] for word in pairs[0])
+    is_slip = a[1:] in (b, b[1:]) or a == b[1:] or a == b[1::-1] + b[2:]
+    return is_slip and "".join(pairs[0]).isalpha() and max(map(len, pairs[0])) > 3

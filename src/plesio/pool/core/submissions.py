@@ -23,10 +23,12 @@ from plesio.pool.core import stimuli as s
 from plesio.pool.core.clients import cancel, end_alias, fail_dependent, propagate_end, send_known_outcomes
 from plesio.pool.core.options import CLIENT_SHIFT, MAX_NAME, MAX_PRIORITY, MESSAGE, Recipe, name_of, queue_of, task_id
 from plesio.pool.core.postponed import TOO_EARLY, Destination, PostponedGroup, PostponedGroups
+from plesio.pool.core.queues import is_misspelt
 from plesio.pool.core.state import ClientRecord
 from plesio.pool.core.tasks import FAILED, checksum_of
 from plesio.pool.core.transaction import PoolTransaction
 
+MAX_COMPARED = 32  # with how many topics the pool compares the name of a topic that has no subscription
 MAX_TAGS = 100  # how many tags a task may require; the scheduler's time grows with the square of that number
 MAX_NEEDS = 10_000  # how many other tasks one task can need
 MIN_RETRY_S, MAX_RETRY_S = 0.05, 5.0  # shortest and longest pause before a client submits postponed tasks again
@@ -101,7 +103,8 @@ def publish(tx: PoolTransaction, stimulus: s.Publish) -> None:
     if problem:
         tx.order(e.DeclineTasks(client.session, first, len(args), problem))
         return
-    queues = _queues_of(tx, stimulus.topic)
+    if not (queues := _queues_of(tx, stimulus.topic)):
+        _warn_of_misspelt(tx, client, stimulus.topic)
     fullest = min(queues, key=tx.tasks.room, default="")
     behind = _has_older_postponed(tx, client, first, stimulus.topic, is_topic=True)
     topic = Destination(stimulus.topic, is_topic=True)
@@ -117,6 +120,12 @@ def publish(tx: PoolTransaction, stimulus: s.Publish) -> None:
         retry_s = MAX_RETRY_S if behind else PUBLISH_RETRY_S
         tasks = e.DeclineTasks(client.session, first + room, len(args) - room, reason, retry_s)
         _postpone(tx, tasks, topic)
+
+
+def _warn_of_misspelt(tx: PoolTransaction, client: ClientRecord, topic: str) -> None:
+    if other := next((x for x in itertools.islice(tx.durable.topics, MAX_COMPARED) if is_misspelt(topic, x)), ""):
+        text = f"topic {topic!r} has no subscription, so the pool drops its messages; did you mean {other!r}?"
+        tx.order(e.SendWarning(client.session, text))
 
 
 def _number_copies(tx: PoolTransaction, count: int) -> int:
@@ -296,7 +305,7 @@ def _submit_alias(tx: PoolTransaction, client: ClientRecord, stimulus: s.Submit)
     tx.emit(f.TasksSubmitted(client.number, stimulus.first, recipe, (b"",), tx.now_s, 0.0, "", (original,)))
     old, new = tx.tasks.records[original].checksum, checksum_of(stimulus.args[0], stimulus.needs)
     codes = {tx.tasks.records[original].recipe.origin.digest, stimulus.recipe.origin.digest} - {""}
-    differs_from = original if old and new and old != new else 0
+    differs_from = original if old * new > 0 and old != new else 0
     older_code = original if len(codes) > 1 else 0
     tx.order(e.AcceptTasks(client.session, stimulus.first, 1, differs_from=differs_from, older_code=older_code))
     alias = tx.tasks.records[task_id(client.number, stimulus.first)]

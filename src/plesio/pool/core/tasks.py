@@ -16,6 +16,7 @@ import msgspec
 from plesio.core.task_states import TaskState, check_move
 from plesio.pool.core.options import LARGE_VALUE, MESSAGE, QueueSettings, Recipe
 
+MAX_MASKED = 16  # `checksum_of` reads the arguments once for each task that they name, so it gives up above this number
 FOR_CLIENTS = ((MESSAGE, 0.0),)  # a message is a task with this requirement; the scheduler gives it to no slot
 # (queue, priority, requirements, depth, function or ""). The key has the function if only some nodes may run the task, so
 # that the task blocks no others: it is a last retry, or a node cannot import the function.
@@ -66,8 +67,18 @@ class TaskRecord(msgspec.Struct, gc=False):
 
 
 def checksum_of(args: bytes, needs: tuple[int, ...]) -> int:
-    """Return a checksum of a task's arguments. Return 0 if they name segments or tasks, which differ for equal values."""
-    return 0 if needs or args[:1] == LARGE_VALUE else zlib.crc32(args)
+    """Return a checksum of a task's arguments, without large buffers and task ids; see values/layout.py.
+
+    It is negative if the task needs other tasks. Only checksums with the same sign can be compared.
+    """
+    if args[:1] == LARGE_VALUE:
+        head_bytes, body_bytes = int.from_bytes(args[1:5], "little"), int.from_bytes(args[5:9], "little")
+        args = args[9 + head_bytes : 9 + head_bytes + body_bytes]
+    if len(needs) > MAX_MASKED:
+        return 0
+    for id in needs:
+        args = args.replace(id.to_bytes(8, "little"), b"")
+    return -zlib.crc32(args) if needs else zlib.crc32(args)
 
 
 class ReadyQueue:

@@ -75,13 +75,16 @@ def _make_private(root: Path) -> Path:
     permissions.check_way(root.parent)
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     permissions.check_way(root.parent)  # another user may have been faster
-    found = root.lstat()
+    _check_private(root, root.lstat())
+    return root
+
+
+def _check_private(root: Path, found: os.stat_result) -> None:
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
         raise UserError(
             f"{root} is not a private folder: it is a link, belongs to another user, or is open to other users; "
             f"delete it if it is yours, or set {VARIABLE} to another folder"
         )
-    return root
 
 
 class SharedWeights:
@@ -94,8 +97,12 @@ class SharedWeights:
     @contextlib.contextmanager
     def _swept(self) -> Iterator[None]:
         """Delete the folders that no follower uses. No other follower comes or goes during the `with` block."""
-        with try_lock(self.folder.parent / "root.lock", fcntl.LOCK_EX) or contextlib.nullcontext():
-            for folder in self.folder.parent.iterdir():
+        with contextlib.ExitStack() as stack:
+            stack.callback(os.close, opened := os.open(self.folder.parent, os.O_PATH | os.O_NOFOLLOW))
+            _check_private(self.folder.parent, os.fstat(opened))
+            root = Path(f"/proc/self/fd/{opened}")  # after a cleaner, another user can put a link at the folder's own path
+            stack.enter_context(try_lock(root / "root.lock", fcntl.LOCK_EX) or contextlib.nullcontext())
+            for folder in root.iterdir():
                 if folder.is_dir() and not _is_held(try_lock(folder / USERS)):
                     shutil.rmtree(folder, ignore_errors=True)
             yield
@@ -123,7 +130,7 @@ class SharedWeights:
     def close(self) -> None:
         for name in list(self._held):
             self.release(name)
-        with contextlib.suppress(OSError), self._swept():
+        with contextlib.suppress(OSError, UserError), self._swept():
             pass
 
     def release(self, name: str) -> None:
