@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,14 @@ def look_up_in_thread(record: list[Any]) -> int:
     return look_up(record)
 
 
+@plesio.task(run="thread")
+def look_up_until(device: str, end: str) -> int:
+    while not Path(end).exists():
+        time.sleep(0.5)
+        look_up([device, 0])
+    return look_up([device, 3])
+
+
 class Table:
     def batch(self, records: list[Any]) -> list[int]:
         return [look_up(x) for x in records]
@@ -53,6 +62,14 @@ def test_later_tasks_get_a_new_process(client: Client, device: str, function: An
     with pytest.raises(TaskFailed, match="device-side assert"):
         client.submit(function, [device, 9]).result(200)
     assert client.submit(function, [device, 3]).result(200) == 3
+
+
+def test_the_threads_beside_the_guilty_one_run_again(client: Client, device: str, tmp_path: Path) -> None:
+    guilty = client.submit(look_up_in_thread, [device, 9], delay_s=0.5)
+    other = client.submit(look_up_until, device, str(tmp_path / "end"))
+    assert isinstance(guilty.exception(200), TaskFailed)
+    (tmp_path / "end").touch()
+    assert other.result(200) == 3
 
 
 def test_only_the_guilty_record_of_a_map_is_dead(client: Client, device: str, tmp_path: Path) -> None:

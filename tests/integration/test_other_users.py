@@ -301,6 +301,9 @@ def test_a_follower_deletes_nothing_behind_a_link_that_replaces_its_folder(
     with monkeypatch.context() as patch:
         patch.setattr(Path, "iterdir", lambda path: (list(listed(path)), plant())[0]) if during_the_sweep else plant()
         shared.close()
+    for use in (shared.delete, shared.head):
+        with pytest.raises(UserError, match="not a private folder"):
+            use("thesis")
     assert root.is_symlink() and list(home.rglob("*")) == [home / "thesis"]
 
 

@@ -114,6 +114,7 @@ def test_follow_skips_modules_without_weights_and_names_the_attributes(
         versions.start()
         versions.close()
         unused.append(versions.unused_notice())
+        assert "initial weights" in versions.untrained_notice()  # this run takes no step
         return versions.frozen_notice()
 
     first, third, own = nn.Linear(2, 2), nn.Linear(3, 3), [nn.Linear(2, 2), nn.Linear(3, 3)]

@@ -8,7 +8,7 @@ import re
 from plesio.errors import CodecError
 
 WEIGHTS = "transformers_weights"  # a setting that names the file with the weights
-RISKY = "_implementation|attribute_map|trust_remote_code|backbone_kwargs|semantic_model_config"
+RISKY = "_implementation|configuration_files|attribute_map|trust_remote_code|backbone_kwargs|semantic_model_config"
 PART = re.compile(r"[\w.-]+\.safetensors")
 
 
@@ -46,7 +46,7 @@ def _may_name_code(key: str, value: object) -> bool:
     """Return True for a setting such as "attn_implementation": "owner/name". transformers may strip a key's prefix."""
     if ("_implementation" in key or re.fullmatch("((de|en)coder.)*backbone", key, re.DOTALL)) and "/" in repr(value):
         return True  # a backbone has a configuration, too
-    if "trust_remote_code" in key and value:
+    if ("trust_remote_code" in key or "configuration_files" in key) and value:  # such a file would replace this one
         return True
     if "backbone_kwargs" in key and value is not None:  # transformers passes these to `from_pretrained`
         return not isinstance(value, tuple) or any(name != "out_features" and _has_text(x) for name, x in value)

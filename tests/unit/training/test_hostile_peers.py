@@ -89,6 +89,7 @@ def test_an_upload_names_no_file_but_a_configuration(name: str, tmp_path: Path) 
     "text",
     [
         b'{"_attn_implementation_internal": "a/b"}',
+        b'{"configuration_files": ["config.1.0.0.json"]}',
         b'{"text": {"attn\\u005fimplementation": {"": "a\\/b"}}}',
         b'{"attribute_map": {"x": "_attn_implementation_internal"}, "x": "a/b"}',
         b'{"attribute_map": {"y": "attribute_map"}, "y": {"_attn_implementation_internal": "x"}, "x": "a/b"}',

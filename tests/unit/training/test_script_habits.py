@@ -6,6 +6,7 @@ import copy
 import functools
 import itertools
 import multiprocessing
+import os
 import pickle
 from collections import UserDict
 from pathlib import Path
@@ -62,6 +63,15 @@ def test_torchscript_compiles_a_prepared_model_and_its_copy() -> None:
         assert jit_script(model)(x).shape == (1, 1)
     learner.model(x)
     assert learner.script.samples == 1
+
+
+@pytest.mark.parametrize("kind", [dict, lambda loss: loss.expand(2)], ids=["dict", "vector"])
+def test_a_prepared_model_compiles_into_one_graph(kind: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    learner = Learner(Dealer(), 0)
+    monkeypatch.setattr(learner.script.engine, "log", lambda _: os.getpid())  # like the real one, it cannot be compiled
+    learner.model.forward = lambda x: kind(loss=(x * learner.model.weight).sum())
+    torch.compile(learner.model, fullgraph=True, backend="eager")(torch.ones(1, 1))
+    assert (learner.script._loss is not None) == (kind is dict)
 
 
 def test_a_logged_loss_may_be_overwritten() -> None:

@@ -305,7 +305,7 @@ def _submit_alias(tx: PoolTransaction, client: ClientRecord, stimulus: s.Submit)
     tx.emit(f.TasksSubmitted(client.number, stimulus.first, recipe, (b"",), tx.now_s, 0.0, "", (original,)))
     old, new = tx.tasks.records[original].checksum, checksum_of(stimulus.args[0], stimulus.needs)
     codes = {tx.tasks.records[original].recipe.origin.digest, stimulus.recipe.origin.digest} - {""}
-    differs_from = original if old * new > 0 and old != new else 0
+    differs_from = original if old and new and old != new and old >> 32 == new >> 32 else 0
     older_code = original if len(codes) > 1 else 0
     tx.order(e.AcceptTasks(client.session, stimulus.first, 1, differs_from=differs_from, older_code=older_code))
     alias = tx.tasks.records[task_id(client.number, stimulus.first)]

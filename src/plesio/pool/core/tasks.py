@@ -69,7 +69,7 @@ class TaskRecord(msgspec.Struct, gc=False):
 def checksum_of(args: bytes, needs: tuple[int, ...]) -> int:
     """Return a checksum of a task's arguments, without large buffers and task ids; see values/layout.py.
 
-    It is negative if the task needs other tasks. Only checksums with the same sign can be compared.
+    Its upper bits count the needed tasks; checksums with different counts cannot be compared. 0: there is no checksum.
     """
     if args[:1] == LARGE_VALUE:
         head_bytes, body_bytes = int.from_bytes(args[1:5], "little"), int.from_bytes(args[5:9], "little")
@@ -78,7 +78,7 @@ def checksum_of(args: bytes, needs: tuple[int, ...]) -> int:
         return 0
     for id in needs:
         args = args.replace(id.to_bytes(8, "little"), b"")
-    return -zlib.crc32(args) if needs else zlib.crc32(args)
+    return len(needs) << 32 | zlib.crc32(args) if args else 0
 
 
 class ReadyQueue:

@@ -100,13 +100,11 @@ class Downloader(threading.Thread):
     def _tidy(self, wanted: list[m.Stream]) -> None:
         """Delete outdated weights, which a later follower must not find, and weights whose frozen parameters are gone."""
         folder = self.shared.folder
-        for path in (*folder.glob("*.tmp"), *(folder / stream for stream in m.STREAMS if stream not in wanted)):
-            path.unlink(missing_ok=True)
+        self.shared.delete("*.tmp", *(stream for stream in m.STREAMS if stream not in wanted))
         self._stored = self._frozen_files()
         if not all((folder / name).exists() for name in self._stored):
             self._stored = set()
-            for name in (*wanted, FROZEN):
-                (folder / name).unlink(missing_ok=True)
+            self.shared.delete(*wanted, FROZEN)
         self._stored |= {stream for stream in wanted if self.shared.head(stream)}
 
     def _publish(self, stream: m.Stream, label: m.WeightsLabel, image: bytes | memoryview) -> None:
@@ -244,7 +242,7 @@ class Downloader(threading.Thread):
         self._stored = needed | self._stored.intersection(m.STREAMS)
         for path in self.shared.folder.glob(FROZEN + "?*"):
             if path.name not in needed and self.shared.leads():
-                path.unlink(missing_ok=True)
+                self.shared.delete(path.name)
 
     def _read_folder(self, folder: Path, wanted: list[m.Stream]) -> None:
         """Publish the result of a finished run, or the committed version of a stopped one."""

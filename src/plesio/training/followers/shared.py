@@ -95,13 +95,25 @@ class SharedWeights:
         self._held: dict[str, BinaryIO | None] = {}  # by file name
 
     @contextlib.contextmanager
+    def _checked_root(self) -> Iterator[Path]:
+        """Yield a path to the private root that nobody can redirect. After a cleaner, the usual path may be a stranger's."""
+        opened = os.open(self.folder.parent, os.O_PATH | os.O_NOFOLLOW)
+        try:
+            _check_private(self.folder.parent, os.fstat(opened))
+            yield Path(f"/proc/self/fd/{opened}")
+        finally:
+            os.close(opened)
+
+    def delete(self, *patterns: str) -> None:
+        """Delete the files whose names match these patterns."""
+        with contextlib.suppress(FileNotFoundError), self._checked_root() as root:
+            for path in [path for pattern in patterns for path in (root / self.folder.name).glob(pattern)]:
+                path.unlink(missing_ok=True)
+
+    @contextlib.contextmanager
     def _swept(self) -> Iterator[None]:
         """Delete the folders that no follower uses. No other follower comes or goes during the `with` block."""
-        with contextlib.ExitStack() as stack:
-            stack.callback(os.close, opened := os.open(self.folder.parent, os.O_PATH | os.O_NOFOLLOW))
-            _check_private(self.folder.parent, os.fstat(opened))
-            root = Path(f"/proc/self/fd/{opened}")  # after a cleaner, another user can put a link at the folder's own path
-            stack.enter_context(try_lock(root / "root.lock", fcntl.LOCK_EX) or contextlib.nullcontext())
+        with self._checked_root() as root, try_lock(root / "root.lock", fcntl.LOCK_EX) or contextlib.nullcontext():
             for folder in root.iterdir():
                 if folder.is_dir() and not _is_held(try_lock(folder / USERS)):
                     shutil.rmtree(folder, ignore_errors=True)
@@ -189,18 +201,20 @@ class SharedWeights:
         head = self.head(stream)
         return msgspec.json.decode(head, type=WeightsLabel) if head else None
 
+    def _open(self, name: str) -> BinaryIO:
+        with self._checked_root() as root:
+            return (root / self.folder.name / name).open("rb", buffering=0)
+
     def head(self, name: str) -> bytes:
         """Return the first LABEL_BYTES of a file; b'' if it does not exist."""
         try:
-            with (self.folder / name).open("rb", buffering=0) as file:
+            with self._open(name) as file:
                 return file.read(LABEL_BYTES)
         except FileNotFoundError:
             return b""
 
     def read(self, stream: Stream) -> tuple[WeightsLabel, memoryview]:
         """Return a stream's label and image. No other process sees changes of the memory. Raises FileNotFoundError."""
-        with (self.folder / stream).open("rb", buffering=0) as file:
-            if os.fstat(file.fileno()).st_uid != os.getuid():
-                raise UserError(f"another user has replaced {self.folder}; set {VARIABLE} to another folder")
+        with self._open(stream) as file:
             memory = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
         return msgspec.json.decode(memory[:LABEL_BYTES], type=WeightsLabel), memory[LABEL_BYTES:]

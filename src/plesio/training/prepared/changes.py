@@ -120,10 +120,12 @@ class ModelChanges:
         return alike and not is_mask and self._uses[id(old)] == 1 and not old.is_sparse and old.is_contiguous()
 
     def _warn(self) -> None:
-        """Name each tensor once that is new, or that has replaced one with other values. Refuse a moved buffer."""
+        """Name each tensor once that is new, or that has replaced one with other values. Refuse a moved model."""
         lost = [x for x in self._slots() if x.place not in self._named and self._is_lost(x)]
-        if moved := [x for x in lost if x.place in self._known and x.tensor.device != self._known[x.place].tensor.device]:
-            raise UserError(MOVED.format(moved[0].tensor.device, moved[0].name))
+        for slot in (x for x in lost if x.place in self._known):
+            devices = {p.device for model in self._models for p in model.parameters()}
+            if slot.tensor.device in devices and self._known[slot.place].tensor.device not in devices:
+                raise UserError(MOVED.format(slot.tensor.device, slot.name))
         if lost:
             self._named |= {x.place for x in lost}
             logs.warn(CHANGED.format(", ".join(repr(x.name) for x in lost)))

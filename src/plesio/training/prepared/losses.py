@@ -109,6 +109,7 @@ def _hide_hooks() -> None:
     if hasattr(torch.jit, "_recursive"):  # torch is removing TorchScript
         torch.jit._recursive.create_script_module = _without_hooks(torch.jit._recursive.create_script_module)
     torch.cuda.make_graphed_callables = _without_hooks(torch.cuda.make_graphed_callables)
+    torch.cuda.graphs.make_graphed_callables = torch.cuda.make_graphed_callables
 
 
 def _without_hooks(real: Callable[..., Any]) -> Any:
@@ -135,7 +136,7 @@ class CountingScript(Protocol):
     first_inputs: FirstInputs
 
     def count(self, samples: int) -> None: ...
-    def log(self, values: dict[str, Any]) -> None: ...
+    def keep_loss(self, loss: Any) -> None: ...
 
 
 def call_after_backward(model: torch.nn.Module, listener: Callable[[], None]) -> None:
@@ -169,15 +170,10 @@ class LossFinder:
         if loss is None and model.training:
             script.guess.offer(output)
         if isinstance(loss, Tensor) and model.training:
-            script.log({"loss": loss})
+            script.keep_loss(loss)
 
     def __reduce__(self) -> Any:
         return functools.partial, (sys.audit, "plesio.forward")  # in a pickled copy, the hook does nothing
-
-
-def own_copy(loss: Any) -> Any:
-    """Copy a tensor. The script may divide it in place, and the next replay of a CUDA graph overwrites it."""
-    return loss.detach().clone() if isinstance(loss, Tensor) else loss
 
 
 class LossCopier:

@@ -23,7 +23,7 @@ from plesio.training.prepared.changes import ModelChanges, warn_of_queues
 from plesio.training.prepared.checkpoints import LoadedWeights, Resumption
 from plesio.training.prepared.early_edits import EarlyEdits, EpochEdits, ReplayedEdits
 from plesio.training.prepared.kept import KeptState
-from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder, call_after_backward, own_copy
+from plesio.training.prepared.losses import GuessedLoss, LossCopier, LossFinder, call_after_backward
 from plesio.training.prepared.rates import EpochRates, RateChecks
 from plesio.training.prepared.restarts import Plateaus, StaleCopies
 from plesio.training.prepared.schedules import Moment, begin_phase, call_for_new, catch_up, follow
@@ -303,8 +303,11 @@ class PreparedScript:
 
     def log(self, values: dict[str, Any]) -> None:
         """Keep values for the run's table and report. The value `loss` is the training loss."""
-        self._loss = own_copy(values.pop("loss")) if "loss" in values else self._loss
+        self.keep_loss(values.pop("loss", self._loss))
         self.engine.log(values)
+
+    def keep_loss(self, loss: Any) -> None:  # the script may divide a tensor in place, and a CUDA graph overwrites it
+        self._loss = loss.detach().clone() if isinstance(loss, torch.Tensor) else loss
 
     def _after_backward(self) -> None:
         self.activity += 1
