@@ -742,6 +742,15 @@ def test_an_evaluation_takes_a_list_of_batches() -> None:
     assert evaluate(Engine(Dealer(), 0), batches, lambda x: float(x.mean()), "1", 2) == pytest.approx(0.2)  # type: ignore
 
 
+@pytest.mark.parametrize("is_loader", [False, True])
+def test_a_later_loader_that_was_not_prepared_gets_a_warning(is_loader: bool, capsys: Any) -> None:
+    learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH))
+    for source in (learner.loaders[0], DataLoader(numbers(), 2) if is_loader else range(10)):
+        for _ in source:
+            learner.train()
+    assert capsys.readouterr().err.count("that run.prepare(...) did not get") == is_loader
+
+
 @pytest.mark.parametrize("source", ["prepared", "original"])
 def test_training_with_a_new_loader_for_prepared_data_gets_a_warning(source: str, capsys: Any) -> None:
     learner = Learner(Dealer(), 0, original := DataLoader(numbers(), BATCH))

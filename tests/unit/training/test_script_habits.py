@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 import torch
 from torch.jit._script import script as jit_script  # its public name ended with torch 2.16
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from plesio.errors import UserError
 from plesio.processes.launcher import check_supervised
@@ -72,6 +72,14 @@ def test_a_prepared_model_compiles_into_one_graph(kind: Any, monkeypatch: pytest
     learner.model.forward = lambda x: kind(loss=(x * learner.model.weight).sum())
     torch.compile(learner.model, fullgraph=True, backend="eager")(torch.ones(1, 1))
     assert (learner.script._loss is not None) == (kind is dict)
+
+
+def test_make_graphed_callables_does_not_see_the_hook(monkeypatch: pytest.MonkeyPatch) -> None:
+    model = Learner(Dealer(), 0).model
+    monkeypatch.setattr(torch.cuda, "CUDAGraph", mock.Mock(side_effect=OSError("the capture begins")))
+    with pytest.raises(OSError, match="the capture begins"):  # torch checks the hooks before that
+        torch.cuda.make_graphed_callables((model,), ((torch.ones(1, 1),),))
+    assert model._forward_hooks
 
 
 def test_a_logged_loss_may_be_overwritten() -> None:
@@ -193,6 +201,7 @@ def test_the_checksum_ignores_what_a_sample_has_cached() -> None:
 
 def test_a_resumed_script_may_list_its_batches_in_a_later_epochs_order() -> None:
     assert not BatchOrder(DataLoader(numbers(), batch_sampler=[[1], [0]])).checksum(resumed=True)
+    assert not BatchOrder(DataLoader(numbers(), batch_sampler=BatchSampler([1, 0], 1, False))).checksum(resumed=True)
     assert BatchOrder(DataLoader(numbers(), shuffle=True)).checksum(resumed=True)
 
 

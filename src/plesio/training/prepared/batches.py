@@ -23,6 +23,7 @@ from plesio.training.protocol import TOO_LONG
 from plesio.training.tensors import graphs
 
 INPUT_STEPS = 4  # how many first steps `FirstInputs` compares
+SEARCHES = 3  # how often `FirstInputs` looks for a later loader; each search visits all objects of the process
 OWN_SEED = (
     "`torch.initial_seed()`, read after run.prepare(...), as the seed of your own generator. If you read in order, "
     "compute the position from `run.index` and `run.step`"
@@ -83,6 +84,7 @@ class FirstInputs:
         self._first_batches = 0  # how many prepared batches the script had got at its first step
         self._read_at: int | None = None  # the same number when it last read a loader; None: it has got a batch since
         self._steps_outside, self._has_warned = 0, False  # the steps since that reading
+        self._batches, self._steps_without_batch, self._searches_left = 0, 0, SEARCHES
 
     def note_reading(self, script: ScriptLoop) -> None:
         """Note that the script may get batches that plesio does not divide. It could keep them, and train with them."""
@@ -101,6 +103,7 @@ class FirstInputs:
     def end_step(self, script: ScriptLoop) -> None:
         """Keep the checksum of this step's inputs. After INPUT_STEPS steps, warn if the learners do not divide the data."""
         self._check_kept(script)
+        self._check_later_loader(script)
         if self._active:
             self._checksums.append(self._checksum)
             self._checksum, self._active = 0, len(self._checksums) < INPUT_STEPS
@@ -125,6 +128,15 @@ class FirstInputs:
             self._steps_outside += 1
             if self._steps_outside >= INPUT_STEPS:
                 self._warn_of_outside()
+
+    def _check_later_loader(self, script: ScriptLoop) -> None:
+        """Warn if the script has trained with a prepared loader, and now trains with another one."""
+        has_got_none = script.own_batches == self._batches and not (script.passes or script.ignores_steps)
+        self._batches, self._steps_without_batch = script.own_batches, self._steps_without_batch + 1 if has_got_none else 0
+        is_due = self._steps_without_batch == INPUT_STEPS and self._batches and self._searches_left
+        if is_due and not (self._index or self._has_warned) and self._learners > 1:
+            self._searches_left -= 1
+            self._has_warned = _warn_of_unprepared()
 
     def _warn_of_outside(self) -> None:
         if not self._has_warned:
@@ -202,10 +214,11 @@ def refuse_undivided(loaders: list[DataLoader[Any]]) -> None:
         logs.warn(REBUILT)
 
 
-def _warn_of_unprepared() -> None:
-    """Warn if the script loops over a whole data set. Another kind of sampler may divide the data among the learners."""
-    if any(type(getattr(x, "sampler", x)) in (RandomSampler, SequentialSampler) for x, _ in _open_loops()):
+def _warn_of_unprepared() -> bool:
+    """Warn and return True if the script loops over a whole data set. Other kinds of samplers may divide the data."""
+    if found := any(type(getattr(x, "sampler", x)) in (RandomSampler, SequentialSampler) for x, _ in _open_loops()):
         logs.warn(NOT_PREPARED)
+    return found
 
 
 def _open_loops() -> list[tuple[Any, Any]]:

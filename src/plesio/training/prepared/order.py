@@ -210,7 +210,8 @@ class BatchOrder:
         `resumed`: whether the script begins with a later epoch. A list of samples may then be in that epoch's order.
         """
         parts: tuple[Any, ...] = (self._loader.batch_sampler, self._loader.sampler)
-        if resumed and any(isinstance(part, (list, tuple, np.ndarray, torch.Tensor)) for part in parts):
+        inner = getattr(self._loader.batch_sampler, "sampler", None)
+        if resumed and any(isinstance(part, (list, tuple, np.ndarray, torch.Tensor)) for part in (*parts, inner)):
             return 0
         if resumed and knows_epoch(self._loader.dataset):
             return 0
