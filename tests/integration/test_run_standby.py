@@ -148,6 +148,29 @@ def test_unfit_standbys_are_refused_and_ctrl_c_stops_both_machines(
     assert "is finished" in typed_in(tmp_path, "run", "--standby", *options.split(), code=2)
 
 
+def test_with_two_primaries_the_former_leader_ends(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    def start(words: str, server: int) -> Command:
+        url = re.sub(r"@.*/", f"@127.0.0.1:{database.ports[server]}/", database.url)
+        command = Command(f"on-{server}", words.split(), tmp_path, {"PLESIO_STORE": url})
+        request.addfinalizer(command.kill_all)
+        return command
+
+    (tmp_path / "hold").touch()
+    with Postgres(standby=True, synchronous=False) as database:
+        former = start(f"run --dir shared/split --keep-snapshots 1000 --learners 1 {ROOT}/tests/scripts/held.py", 0)
+        events = EventWatcher(tmp_path / "runs/split")
+        wait_for(lambda: events.of("VersionCommitted") and (tmp_path / "shared/split/owners/2").exists(), "a commit", WAIT_S)
+        written = database.sql("SELECT pg_current_wal_lsn()")
+        wait_for(lambda: database.sql(f"SELECT pg_last_wal_replay_lsn() >= '{written}'", 1), "the replica has it", WAIT_S)
+        database.promote()
+        database.sql("UPDATE plesio_heads SET expires_s = 0")
+        later = start("resume shared/split --runs other", 1)
+        assert "two primaries" in ended(former, 75)
+        (tmp_path / "hold").unlink()
+        ended(later, 0)
+    assert json.loads((tmp_path / "shared/split/summary.json").read_text())["units"]["applied"] == 600
+
+
 def test_a_standby_that_has_missed_the_end_of_the_run_ends_and_keeps_the_report(
     postgres: Postgres, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
