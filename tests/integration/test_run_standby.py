@@ -159,7 +159,7 @@ def test_with_two_primaries_the_former_leader_ends(tmp_path: Path, request: pyte
     with Postgres(standby=True, synchronous=False) as database:
         former = start(f"run --dir shared/split --keep-snapshots 1000 --learners 1 {ROOT}/tests/scripts/held.py", 0)
         events = EventWatcher(tmp_path / "runs/split")
-        wait_for(lambda: events.of("VersionCommitted") and (tmp_path / "shared/split/owners/2").exists(), "a commit", WAIT_S)
+        wait_for(lambda: events.of("VersionCommitted"), "the first commit", WAIT_S)
         written = database.sql("SELECT pg_current_wal_lsn()")
         wait_for(lambda: database.sql(f"SELECT pg_last_wal_replay_lsn() >= '{written}'", 1), "the replica has it", WAIT_S)
         database.promote()

@@ -153,6 +153,12 @@ class PostgresStore:
     async def now_s(self) -> float:
         return float((await self._session.run(f"SELECT {NOW}"))[0][0])
 
+    async def timeline(self) -> int:
+        """Return the server's timeline, which each promotion raises; 0 if the server does not tell it."""
+        keep = "set_config('plesio.timeline', left(pg_walfile_name(pg_current_wal_lsn()), 8), false)"
+        await self._session.run(f"DO $$ BEGIN PERFORM {keep}; EXCEPTION WHEN OTHERS THEN NULL; END $$")
+        return int((await self._session.run("SELECT current_setting('plesio.timeline', true)"))[0][0] or "0", 16)
+
     async def elect(self, holder: str, ttl_s: float, now_s: float | None = None) -> int:
         while True:
             old, clock_s, version = await self._read_head()

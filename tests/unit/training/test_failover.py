@@ -11,6 +11,8 @@ import sys
 import tempfile
 import threading
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 from unittest import mock
 
 import msgspec
@@ -30,9 +32,11 @@ from plesio.training.failover import checks
 from plesio.training.failover.leader import obstacle
 from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.failover.stored_log import TAIL_BYTES, StoredLog
+from plesio.training.failover.timelines import wait_for_other_leader
 from plesio.training.launch.recorded_errors import error_of
 from plesio.training.launch.standby import FailoverSupervisor
 from plesio.training.launch.supervisor import Supervisor
+from plesio.training.remote.files import RemoteFiles
 from plesio.training.remote.uploads import RemoteSnapshots
 from plesio.training.remote.working_copy import Origin
 from plesio.training.reports.files import append, replace
@@ -206,3 +210,20 @@ def test_a_viewer_says_only_once_that_a_pool_keeps_closing_its_connection() -> N
     for _ in range(3):
         viewer._on_lost()
     assert len(said) == 1 and "plesio tasks workers" in said[0]
+
+
+@pytest.mark.parametrize(("other", "is_alive", "yields"), [(3, True, True), (3, False, False), (1, True, False)])
+def test_a_leader_yields_only_to_a_live_one_on_a_higher_timeline(
+    tmp_path: Path, other: int, is_alive: bool, yields: bool
+) -> None:
+    (tmp_path / "owners").mkdir()
+    beats = iter(range(5))
+
+    def wait(_: float) -> bool:
+        beat = next(beats, None)
+        (tmp_path / f"owners/timeline-{other}").write_text(str(is_alive and beat))
+        return beat is None
+
+    ended: Any = SimpleNamespace(wait=wait)
+    assert wait_for_other_leader(RemoteFiles(f"file://{tmp_path}", print), lambda: 2, ended) == yields
+    assert (tmp_path / "owners/timeline-2").exists()

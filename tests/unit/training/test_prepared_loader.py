@@ -745,6 +745,7 @@ def test_an_evaluation_takes_a_list_of_batches() -> None:
 @pytest.mark.parametrize("is_loader", [False, True])
 def test_a_later_loader_that_was_not_prepared_gets_a_warning(is_loader: bool, capsys: Any) -> None:
     learner = Learner(Dealer(), 0, DataLoader(numbers(), BATCH))
+    _held_out = iter(DataLoader(numbers(), 2))  # as with persistent workers
     for source in (learner.loaders[0], DataLoader(numbers(), 2) if is_loader else range(10)):
         for _ in source:
             learner.train()

@@ -14,6 +14,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable
+from threading import Event, Thread
 
 import msgspec
 
@@ -26,6 +27,7 @@ from plesio.processes.launcher import Exit
 from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.core.names import TICKET_VARIABLE
+from plesio.training.failover import timelines
 from plesio.training.failover.checks import HEAD_S, IDLE_S, check_reach, room_to_lead, watch_folder
 from plesio.training.failover.coordinators import as_list
 from plesio.training.failover.leader import NAME_VARIABLE, ROOM_VARIABLE, LeaderNote, obstacle, read_note
@@ -37,6 +39,9 @@ from plesio.training.launch.managed import ManagedProcess
 from plesio.training.launch.process_group import HUNG_S
 from plesio.training.launch.recorded_errors import deleted
 from plesio.training.launch.supervisor import DRAIN_S, GRACE_S, Plan, Supervisor
+from plesio.training.remote import owners
+from plesio.training.remote.files import RemoteFiles
+from plesio.training.remote.working_copy import origin_of
 from plesio.wire import channel as wire
 from plesio.wire.addresses import HostPort, split, stop_listening
 from plesio.wire.handshake import Ticket
@@ -69,7 +74,7 @@ class FailoverSupervisor(Supervisor):
         self._stops_run = False  # whether the standbys must end with this command, and not take over
 
     def may_upload(self) -> bool:
-        return self.reports or self.lease_file.is_held()
+        return self.reports or (self.lease_file.is_held() and not self.displaced)
 
     def leads(self) -> bool:
         return not self.displaced and self.lease_file.epoch() > 0
@@ -86,6 +91,7 @@ class FailoverSupervisor(Supervisor):
         try:
             self.spawn(self._watch_store((await self.store.head()).epoch))
             self.spawn(report_outages(self.plan.run_dir, self.store, self.say))
+            self.spawn(self._watch_timelines())
             self.spawn(report_lease(self.store, self.say))
             await super().run()
         except FileNotFoundError as error:
@@ -245,6 +251,27 @@ class FailoverSupervisor(Supervisor):
                 head = await self.store.head()
                 if head.holder != self.name and head.epoch >= (epoch or first_epoch + 1):
                     self._step_down()
+
+    async def _watch_timelines(self) -> None:
+        """Step down if the database has two primaries, and this machine leads on the former one."""
+        origin, read, own = origin_of(self.run_dir), getattr(self.store, "timeline", None), 0
+        if origin is None or read is None:
+            return
+        files, ended, found = RemoteFiles(origin.url, lambda _: None, marker=owners.FOLDER), Event(), Event()
+
+        def watch() -> None:  # in a daemon thread, because the storage can hang
+            with contextlib.suppress(FileNotFoundError):  # `run` reports a deleted lease file
+                if timelines.wait_for_other_leader(files, lambda: own if self.lease_file.is_held() else 0, ended):
+                    found.set()
+
+        Thread(target=watch, daemon=True).start()
+        try:
+            while not found.is_set():
+                await asyncio.sleep(HEAD_S)
+                own = await read() if self.lease_file.is_held() else 0
+        finally:
+            ended.set()
+        self._step_down(Fenced(timelines.TWO_PRIMARIES))
 
     def _on_exit(self, child: ManagedProcess, ended: Exit) -> None:
         if child.name == "coordinator" and ended.code == Fenced.exit_code:

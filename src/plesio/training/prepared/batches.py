@@ -23,7 +23,7 @@ from plesio.training.protocol import TOO_LONG
 from plesio.training.tensors import graphs
 
 INPUT_STEPS = 4  # how many first steps `FirstInputs` compares
-SEARCHES = 3  # how often `FirstInputs` looks for a later loader; each search visits all objects of the process
+SEARCHES = 6  # how often `FirstInputs` looks for a later loader; each search visits all objects of the process
 OWN_SEED = (
     "`torch.initial_seed()`, read after run.prepare(...), as the seed of your own generator. If you read in order, "
     "compute the position from `run.index` and `run.step`"
@@ -84,7 +84,7 @@ class FirstInputs:
         self._first_batches = 0  # how many prepared batches the script had got at its first step
         self._read_at: int | None = None  # the same number when it last read a loader; None: it has got a batch since
         self._steps_outside, self._has_warned = 0, False  # the steps since that reading
-        self._batches, self._steps_without_batch, self._searches_left = 0, 0, SEARCHES
+        self._batches, self._steps_without_batch, self._searches_left, self._yielded = 0, 0, SEARCHES, 0
 
     def note_reading(self, script: ScriptLoop) -> None:
         """Note that the script may get batches that plesio does not divide. It could keep them, and train with them."""
@@ -133,10 +133,11 @@ class FirstInputs:
         """Warn if the script has trained with a prepared loader, and now trains with another one."""
         has_got_none = script.own_batches == self._batches and not (script.passes or script.ignores_steps)
         self._batches, self._steps_without_batch = script.own_batches, self._steps_without_batch + 1 if has_got_none else 0
-        is_due = self._steps_without_batch == INPUT_STEPS and self._batches and self._searches_left
+        is_due = self._steps_without_batch in (INPUT_STEPS, INPUT_STEPS + 1) and self._batches and self._searches_left
         if is_due and not (self._index or self._has_warned) and self._learners > 1:
-            self._searches_left -= 1
-            self._has_warned = _warn_of_unprepared()
+            before, self._yielded, self._searches_left = self._yielded, _yielded_batches(), self._searches_left - 1
+            if self._steps_without_batch > INPUT_STEPS and self._yielded > before:  # finished loops can stay open
+                self._has_warned = _warn_of_unprepared()
 
     def _warn_of_outside(self) -> None:
         if not self._has_warned:
@@ -222,6 +223,14 @@ def _warn_of_unprepared() -> bool:
 
 
 def _open_loops() -> list[tuple[Any, Any]]:
-    """Return the (batch) sampler and the data set of each open loop. A DataLoader has no hook for the start of a loop."""
-    loops = (x for x in gc.get_objects() if issubclass(type(x), _BaseDataLoaderIter))
-    return [(getattr(x, "_index_sampler", None), getattr(x, "_dataset", None)) for x in loops]
+    """Return the (batch) sampler and the data set of each open loop."""
+    return [(getattr(x, "_index_sampler", None), getattr(x, "_dataset", None)) for x in _iterators()]
+
+
+def _yielded_batches() -> int:
+    return sum(getattr(x, "_num_yielded", 0) for x in _iterators())
+
+
+def _iterators() -> list[Any]:
+    """Find the iterators of all DataLoaders, which have no hook for the start of a loop."""
+    return [x for x in gc.get_objects() if issubclass(type(x), _BaseDataLoaderIter)]

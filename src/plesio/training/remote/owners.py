@@ -2,7 +2,6 @@
 
 Each command creates the next file in `owners/`. The file's number is the command's term, and the highest term owns the run.
 The owner rewrites its file as a heartbeat. Heartbeats only prevent a takeover by mistake: safety does not depend on time.
-With a database, each leader claims a term, too, but only to notice a second leader.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ def is_shared(folder: str) -> bool:
 
 def acquire(files: RemoteFiles, take_over: bool, dead_id: str = "") -> FolderOwner:
     """Become the next owner. Raises UserError if the owner is alive. `dead_id`: an owner that is known to have ended."""
-    term = newest_term(files)
+    term = _newest_term(files)
     if term and not take_over:
         _wait_for_silence(files, term, dead_id)
     return claim(files, term + 1)
@@ -64,15 +63,14 @@ def check(files: RemoteFiles, owner: FolderOwner | None) -> None:
     """Raise Fenced if a later command owns the run. `owner` None: a database decides who leads."""
     if owner is None:
         return
-    newest = newest_term(files)
+    newest = _newest_term(files)
     if newest < owner.term:
         raise StoreError(f"{files.url} was deleted or unmounted while the run used it; restore it, then resume the run")
     if newest > owner.term:
         raise Fenced(f"another command has taken over {files.url}, so this one ends; see `plesio log {files.url}`")
 
 
-def newest_term(files: RemoteFiles) -> int:
-    """Return the highest term that has a file; 0 if there is none."""
+def _newest_term(files: RemoteFiles) -> int:
     return max((int(name) for name in files.sizes(FOLDER) if name.isdecimal()), default=0)
 
 

@@ -17,7 +17,6 @@ import msgspec
 
 from plesio import permissions
 from plesio.errors import Fenced, StoreError, UserError
-from plesio.training.failover.lease_file import LeaseFile
 from plesio.training.remote import journal_copies, owners
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.reports.files import replace
@@ -28,10 +27,6 @@ IN_STORE = f"{journal_copies.FOLDER}/in-store"  # this file exists if a database
 NOTICES = "remote-waits.jsonl"  # the synchronizer's messages about the storage; the command prints them
 OWN_EVENTS = "events-own.jsonl"  # events of this working copy that the URL lacked at a resume; `--rewind` can use them
 UPLOAD_S = 10.0  # the shortest pause between two uploads of the logs
-TWO_LEADERS = (
-    "another command has begun to lead {} while the database still lets this one lead, so this one ends. "
-    "The database probably has two primaries; stop the former one"
-)
 # Only these files are copied, so that tokens, keys and the user's own files stay on their machine.
 COPIED = re.compile(
     r"(run|summary|trace)\.json|(events|metrics|followers|spans|spans\.1)\.jsonl|report\.html|logs/[\w.-]+\.log(\.1)?"
@@ -115,8 +110,6 @@ class WorkingCopy:
         if not self._used:
             self._used = True
             self._start(self._upload_regularly)
-            if self.owner is None:
-                self._start(self._watch_for_second_leader)
         while self._fenced is None:
             for notice in notices.read():
                 self.say(notice["text"])
@@ -134,7 +127,7 @@ class WorkingCopy:
                 self.say(f"waiting for an upload to {self.files.url}")
                 thread.join()
         self.files.marker = owners.FOLDER
-        if self._used and not (self.owner is None and self._fenced):
+        if self._used:
             events, pending = self.run_dir / journal_copies.EVENTS, self.run_dir / journal_copies.PENDING
             led = permissions.exists(events) and not permissions.exists(pending)
             if self.owner is not None and led:
@@ -159,22 +152,9 @@ class WorkingCopy:
                 except Fenced as error:
                     self._fenced = error
 
-    def _watch_for_second_leader(self) -> None:
-        """Claim a term at the URL while this command leads. Only a split database lets a later one be claimed meanwhile."""
-        lease, term = LeaseFile(self.run_dir), 0
-        while self._fenced is None and not self._closed.wait(owners.BEAT_S):
-            with contextlib.suppress(StoreError, OSError, UserError):  # try again; the uploads report an outage
-                newest = owners.newest_term(self._quiet) if lease.is_held() else 0
-                if not (newest and lease.is_held()):  # the listing may have taken longer than the lease
-                    continue
-                if not term:
-                    term = owners.claim(self._quiet, newest + 1).term
-                elif newest > term:
-                    self._fenced = Fenced(TWO_LEADERS.format(self.files.url))
-
     def _upload_regularly(self) -> None:
         pause_s, failing = UPLOAD_S, False
-        while not self._closed.wait(pause_s) and self._fenced is None:
+        while not self._closed.wait(pause_s):
             began_s = time.monotonic()
             try:
                 self._upload(self._quiet)
