@@ -314,7 +314,7 @@ class WorkerSlot:
     def fail(self, item: QueuedTask, kind: str, message: str, error: BaseException | None = None) -> None:
         """Report that a task failed. `kind`: a constant from core/failures.py. `error`: what the task raised."""
         self.current = 0  # from now on, the signal handlers raise no exception: the task has ended
-        if kind == failures.RAISED and is_gpu_broken():  # only the first task that fails is blamed
+        if kind == failures.RAISED and is_gpu_broken():  # only the first failure counts as a crash
             kind, self.leaving = failures.LOST if self.leaving else failures.CRASHED, True
         known, message = self.settings, message[-MESSAGE_LENGTH:].encode(errors="backslashreplace").decode()
         classes, data = ((), b"") if error is None else (exceptions.raised_classes(error), exceptions.pack(error))

@@ -1,6 +1,6 @@
 """Lets a run's leader notice that a replica of its database was promoted, and that another machine leads there.
 
-A promotion raises PostgreSQL's timeline. Each leader keeps rewriting a file in the shared folder that names its timeline.
+A promotion raises PostgreSQL's timeline. A leader on a timeline above 1 keeps rewriting a file with that number.
 A file that does not change proves nothing, because the database may have been restored into a new server since.
 """
 
@@ -26,7 +26,7 @@ TWO_PRIMARIES = (
 def wait_for_other_leader(files: RemoteFiles, timeline: Callable[[], int], ended: threading.Event) -> bool:
     """Return True once another leader is alive on a higher timeline, or False once `ended` is set.
 
-    `timeline`: returns that of this machine's database; 0 while this machine does not lead.
+    `timeline`: returns the timeline of this machine's database; 0 while this machine does not lead.
     """
     before: tuple[int, dict[str, bytes | None]] = 0, {}
     while not ended.wait(BEAT_S):

@@ -96,7 +96,7 @@ class SharedWeights:
 
     @contextlib.contextmanager
     def _checked_root(self) -> Iterator[Path]:
-        """Yield a path to the private root that nobody can redirect. After a cleaner, the usual path may be a stranger's."""
+        """Yield a path to the open root folder. If the root is deleted, another user can put a link at its usual path."""
         opened = os.open(self.folder.parent, os.O_PATH | os.O_NOFOLLOW)
         try:
             _check_private(self.folder.parent, os.fstat(opened))

@@ -63,6 +63,8 @@ def _watch(kind: Any) -> None:
 
 
 def _noting(backward: Callable[..., None], graph: Any) -> Callable[..., None]:
+    """Wrap `backward`, so that a call records that `graph` has a backward pass."""
+
     def noting(*args: Any, **kwargs: Any) -> None:
         _with_backward.add(graph)
         backward(*args, **kwargs)
@@ -87,7 +89,7 @@ def _remove_hook() -> None:
 
 
 def is_capturing() -> bool:
-    """Return whether a graph captures this thread's kernels. They do not run yet, so nobody can read their results."""
+    """Return whether a graph captures this thread's kernels. If so, the thread cannot read values from the GPU."""
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
 
 
