@@ -399,6 +399,22 @@ def test_a_loop_ends_when_its_follower_is_closed(start: Start) -> None:
         list(weights)
 
 
+def test_frozen_weights_are_not_read_behind_a_link(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_and_plant(self: shared.SharedWeights, stream: Any) -> Any:
+        found = real(self, stream)
+        if not (root := self.folder.parent).is_symlink():
+            root.symlink_to(root.rename(tmp_path / "of another user"))
+        return found
+
+    monkeypatch.setenv(shared.VARIABLE, str(tmp_path))
+    source, model = (nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4)) for _ in range(2))
+    run, real = start(source), shared.SharedWeights.read
+    monkeypatch.setattr(shared.SharedWeights, "read", read_and_plant)
+    with pytest.raises(UserError, match="not a private folder"):
+        run.follow(model)
+    assert not torch.equal(model[0].weight, source[0].weight)
+
+
 def test_a_folder_that_others_can_read_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(shared.VARIABLE, str(tmp_path))
     shared.private_root().chmod(0o755)

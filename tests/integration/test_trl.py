@@ -147,7 +147,7 @@ def test_a_failing_reward_function_ends_the_training(pool: PoolProcesses, client
 
 def test_settings_that_cannot_work_are_refused(client: Client) -> None:
     for message, settings in {
-        "raise max_staleness": {"max_staleness": 0},
+        "increase max_staleness": {"max_staleness": 0},
         "raise token_budget": {"token_budget": 6},
         "does not support tools": {"more": {"tools": [len]}},
     }.items():

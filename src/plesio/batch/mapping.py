@@ -250,7 +250,7 @@ class _Run:
         return msgspec.structs.replace(call, stages=tuple(stages))
 
     def retry(self, call: MapCall, sort_by_length: bool) -> None:
-        """Compute the failed records of a finished output again, and insert the results. An error changes nothing."""
+        """Compute the failed records of a finished output again. The output changes only after all of them were tried."""
         with self.output.replacing():
             try:
                 self.client.queue(call.queue).remove(timeout=None)

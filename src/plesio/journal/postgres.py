@@ -176,7 +176,7 @@ class PostgresStore:
                 raise
             displaces = ttl_s > 0 and old.holder != holder and old.expires_s > 0
             if displaces and time.monotonic() < self._session.troubled_s + GRACE_S:
-                raise Fenced(f"the database may have kept {old.holder!r} from renewing its lease; try again")
+                raise Fenced(f"a database problem may have stopped {old.holder!r} from renewing its lease; try again")
             if await self._run(ELECT, holder=holder, expires_s=new.expires_s, version=version) == [(new.epoch,)]:
                 self._own = new
                 return new.epoch

@@ -110,7 +110,7 @@ def import_lazy(data: bytes) -> None:
 
 
 def reported(error: TaskFailed) -> TaskFailed:
-    """Return the error with the pool's `kind` and `message`. The task's own exception can have these attributes, too."""
+    """Return a TaskFailed with the pool's `kind` and `message`. In `error`, the task may have set its own values."""
     return getattr(error, "__reported__", error)
 
 

@@ -14,7 +14,7 @@ class WireMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class MessageTables:
-    """One protocol's messages. `directions`: message types by direction, such as "to". `may_send`: types by role."""
+    """Encodes and decodes a protocol's messages. `directions` and `may_send`: the types for each direction and role."""
 
     def __init__(self, directions: dict[str, Any], may_send: dict[str, tuple[type, ...]]) -> None:
         self.encode = msgspec.msgpack.Encoder().encode

@@ -197,6 +197,18 @@ def test_the_clients_and_the_host_are_told_if_new_functions_keep_all_slots(case:
     assert len(said()) == (case == "stuck")  # the host does not repeat it
 
 
+def test_a_task_counts_as_stuck_once_its_reports_of_progress_have_ended() -> None:
+    bench = Bench("a")
+    for n in range(1, 8):
+        bench.submit(n)
+    for n in range(3):
+        bench.handle(s.ReportProgress(slot="a", id=task_id(1, 1), value=b"%d" % n))
+        live(bench, 90)
+        assert list(hangs.explain_stuck(bench.state)) == []
+    live(bench, 40)
+    assert ["`plesio tasks cancel 1-1`" in text for _, text in hangs.explain_stuck(bench.state)] == [True]
+
+
 def test_a_task_with_a_timeout_or_with_progress_gets_no_copy() -> None:
     assert runs(live(hung_task(timeout_s=500.0), 100)) == {}
     bench = hung_task()

@@ -35,7 +35,7 @@ class RolloutAdmission:
             )
         if not self.admits(lengths, trainer_waits=True):
             raise UserError(
-                f"the {len(lengths)} rollouts of one prompt can have {sum(lengths)} tokens, more than the trainer takes "
-                f"within max_staleness={self.max_staleness} versions; raise max_staleness, token_budget or "
-                "gradient_accumulation_steps, or lower num_generations"
+                f"the {len(lengths)} rollouts of one prompt can have {sum(lengths)} tokens. The trainer cannot use them all "
+                f"in max_staleness={self.max_staleness} versions of the model; increase max_staleness, token_budget or "
+                "gradient_accumulation_steps, or decrease num_generations"
             )

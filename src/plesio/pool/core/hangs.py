@@ -139,12 +139,12 @@ def explain_stuck(state: PoolState) -> Iterator[tuple[Recipe, str]]:
 
 
 def _stuck_task(state: PoolState, slot: SlotSchedule) -> TaskRecord | None:
-    """Return the slot's plain task if it has no limit, reports nothing, awaits no task, and takes unusually long."""
+    """Return the slot's plain task if it has no limit, awaits no task, and has shown no progress for unusually long."""
     volatile, task = state.volatile, state.durable.tasks.records.get(next(iter(slot.tasks), 0))
-    if task is None or task.id in slot.reports or task.recipe.timeout_s or task.recipe.yields_s:
+    if task is None or task.recipe.timeout_s or task.recipe.yields_s:
         return None
     limit_s = max(STUCK_S, 2 * volatile.longest_task_s.get(task.recipe.fn, 0.0))
-    is_long = volatile.ticked_s - max(slot.progress_s, volatile.resumed_s) >= limit_s
+    is_long = volatile.ticked_s - max(slot.progress_s, slot.reported_s, volatile.resumed_s) >= limit_s
     return task if is_long and task.recipe.fn not in volatile.concurrent and slot.name not in volatile.waiting else None
 
 

@@ -43,7 +43,7 @@ class SlotSchedule:
 
     __slots__ = (
         "asked", "backlog_s", "blocked", "copied_in_vain", "exit_message", "exited", "failed", "leaving", "name", "node",
-        "progress_s", "reports", "reserved", "slow", "spare", "speed", "tags", "tasks", "writing",
+        "progress_s", "reported_s", "reports", "reserved", "slow", "spare", "speed", "tags", "tasks", "writing",
     )  # fmt: skip
 
     def __init__(self, name: str, node: str, tags: tuple[tuple[str, float], ...], now_s: float) -> None:
@@ -54,6 +54,7 @@ class SlotSchedule:
         self.spare = name.endswith(SPARE)
         self.tasks: dict[int, float] = {}
         self.reports: dict[int, bytes] = {}  # task id -> the task's newest progress report
+        self.reported_s = now_s  # when the newest of these reports arrived
         self.backlog_s = 0.0  # expected seconds of all tasks together
         self.copied_in_vain = 0  # id of this slot's task whose second copy hung, too
         self.asked: set[str] = set()  # the functions about which the pool has asked this slot; see hangs.py

@@ -283,7 +283,7 @@ def report_progress(tx: PoolTransaction, stimulus: s.ReportProgress) -> None:
     """Keep the progress of a task while it runs. The progress is not journaled."""
     slot = tx.volatile.slots.get(stimulus.slot)
     if slot is not None and stimulus.id in slot.tasks and len(stimulus.value) <= MAX_PROGRESS_BYTES:
-        slot.reports[stimulus.id] = stimulus.value
+        slot.reports[stimulus.id], slot.reported_s = stimulus.value, tx.now_s
 
 
 def _may_retry(task: TaskRecord, classes: tuple[str, ...]) -> bool:

@@ -96,8 +96,8 @@ class Vocabulary:
         limit = len(prompt) + (request.sampling.max_tokens or self.context - len(prompt))
         if len(prompt) >= self.context:
             raise InvalidRequest(
-                f"the prompt has {len(prompt)} tokens, but this server's context has {self.context} for the prompt and the "
-                "answer together; shorten the prompt"
+                f"the prompt has {len(prompt)} tokens, but this server allows only {self.context} tokens for the prompt and "
+                "the answer together; shorten the prompt"
             )
         if limit > self.context:
             raise InvalidRequest(

@@ -26,7 +26,7 @@ class StartRun(Stimulus, frozen=True):
 
 
 class AllowStandbys(Stimulus, frozen=True):
-    """The run's own learners may be on several machines. `moved`: whether another command has led the run until now."""
+    """The run may have standbys, which start learners too. `moved`: whether this leader took over from another command."""
 
     moved: bool
 

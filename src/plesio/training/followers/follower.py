@@ -295,7 +295,8 @@ class Follower:
     def _load(self, label: m.WeightsLabel, memory: memoryview) -> None:
         image, frozen = WeightsImage(memory), self._frozen
         if image.frozen != frozen[0]:
-            frozen = image.frozen, load_file(self._shared.folder / (FROZEN + image.frozen))
+            with self._shared.checked_path(FROZEN + image.frozen) as path:
+                frozen = image.frozen, load_file(path)
         tensors = image.tensors() | frozen[1]
         tensors |= {name: tensors[first] for name, first in image.layout.aliases.items()}
         pairs = loading.match(self._models, without_files(tensors))

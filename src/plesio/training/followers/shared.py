@@ -201,20 +201,22 @@ class SharedWeights:
         head = self.head(stream)
         return msgspec.json.decode(head, type=WeightsLabel) if head else None
 
-    def _open(self, name: str) -> BinaryIO:
+    @contextlib.contextmanager
+    def checked_path(self, name: str) -> Iterator[Path]:
+        """Yield a path to a file in the folder. No other user can redirect it. It is valid only in the `with` block."""
         with self._checked_root() as root:
-            return (root / self.folder.name / name).open("rb", buffering=0)
+            yield root / self.folder.name / name
 
     def head(self, name: str) -> bytes:
         """Return the first LABEL_BYTES of a file; b'' if it does not exist."""
         try:
-            with self._open(name) as file:
+            with self.checked_path(name) as path, path.open("rb", buffering=0) as file:
                 return file.read(LABEL_BYTES)
         except FileNotFoundError:
             return b""
 
     def read(self, stream: Stream) -> tuple[WeightsLabel, memoryview]:
         """Return a stream's label and image. No other process sees changes of the memory. Raises FileNotFoundError."""
-        with self._open(stream) as file:
+        with self.checked_path(stream) as path, path.open("rb", buffering=0) as file:
             memory = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
         return msgspec.json.decode(memory[:LABEL_BYTES], type=WeightsLabel), memory[LABEL_BYTES:]

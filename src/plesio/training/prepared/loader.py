@@ -170,10 +170,10 @@ class PreparedLoader(LoaderProxy):
         return data if self._is_whole() else PartOf(data, self._length(len(data), self._got[1]))
 
     def _is_loss(self, caller: FrameType) -> bool:
-        """Return whether this line of a loop can compute a loss. With accumulation, most batches have no step.
+        """Guess whether the script's line reads `dataset` to compute a loss, and not, for example, to print progress.
 
-        A line counts as a loss if a backward pass has once followed it in the same batch. Any other line counts as a loss
-        only until the script has once run it after an optimizer's step.
+        Before the batch's first backward pass or step, the answer is yes. Later in the batch, it is no for a line that has
+        ever run after a step. Exception: a line stays a loss if it ran early in a batch that also had such a later read.
         """
         line = caller.f_code, caller.f_lineno
         if (self._script.activity, self._script.own_steps) == self._at_batch:

@@ -20,6 +20,7 @@ from plesio.training.tensors import graphs
 
 # Autograd's nodes whose result is a multiple of a scalar, if that scalar is their only input with a gradient.
 SCALING = re.compile(r"(Mul|Div|Neg|Mean|Sum|ToCopy|Clone)Backward\d")
+IN_PLACE = "MulBackward", "DivBackward", "AddBackward", "SubBackward"  # the nodes of `*=`, `/=`, `+=` and `-=`
 HOOK_ID = -1
 FIRST_LOSSES = 2 * COMPARED_STEPS
 
@@ -47,11 +48,13 @@ class GuessedLoss:
         """Remember the scalar tensors in `output` that require a gradient. If it has none, keep the earlier ones."""
         parts = output if isinstance(output, tuple) else (output,)
         if found := [x for x in parts if isinstance(x, Tensor) and x.dim() == 0 and x.requires_grad]:
-            self.scalars, self._originals = found, [((x.grad_fn, x.output_nr), x.detach().clone()) for x in found]
+            edges = [None if torch.compiler.is_compiling() else (x.grad_fn, x.output_nr) for x in found]  # see `_first_edge`
+            self.scalars, self._originals = found, [(edge, x.detach().clone()) for edge, x in zip(edges, found, strict=True)]
 
     def on_backward(self, roots: Any) -> None:
         root = roots[0] if isinstance(roots, (list, tuple)) and len(roots) == 1 else roots
-        candidates = (*self._originals, *(((x.grad_fn, x.output_nr), x.detach()) for x in self.scalars))
+        originals = ((edge or _first_edge(x), value) for x, (edge, value) in zip(self.scalars, self._originals, strict=True))
+        candidates = (*originals, *(((x.grad_fn, x.output_nr), x.detach()) for x in self.scalars))
         found = next((x for edge, x in candidates if isinstance(root, Tensor) and _is_multiple(root, edge)), None)
         if found is None:
             self._others = True
@@ -65,6 +68,15 @@ class GuessedLoss:
         found = None if self._others else self._found
         self.scalars, self._originals, self._found, self._others = [], [], None, False
         return found
+
+
+def _first_edge(scalar: Tensor) -> Any:
+    """Return a scalar's edge from before the script changed it in place. Compiled code cannot read the edge at that time."""
+    edge: Any = scalar.grad_fn, scalar.output_nr
+    for _ in range(scalar._version):
+        if edge[0] is not None and edge[0].name().startswith(IN_PLACE):
+            edge = edge[0].next_functions[0]
+    return edge
 
 
 def _is_multiple(root: Tensor, scalar: Any) -> bool:
@@ -104,7 +116,7 @@ def _listeners() -> weakref.WeakSet[GuessedLoss]:
 
 
 @functools.cache
-def _hide_hooks() -> None:
+def hide_hooks() -> None:
     """Remove the hooks of LossFinder while `torch.jit.script` or `make_graphed_callables` runs. Both fail on hooks."""
     if hasattr(torch.jit, "_recursive"):  # torch is removing TorchScript
         torch.jit._recursive.create_script_module = _without_hooks(torch.jit._recursive.create_script_module)
@@ -159,7 +171,7 @@ class LossFinder:
     def watch(self, model: torch.nn.Module) -> None:
         """Hook into the model. In a pickled model, an id from `register_forward_hook` could collide with a later hook's."""
         model._forward_hooks[HOOK_ID], model._forward_hooks_with_kwargs[HOOK_ID] = self, True
-        _hide_hooks()
+        hide_hooks()
 
     def __call__(self, model: torch.nn.Module, args: Any, kwargs: Any, output: Any) -> None:
         script, inputs = self.script, args or kwargs

@@ -59,7 +59,7 @@ def sort(objects: Sequence[Any], *, first: bool, alone: bool = False) -> Sorted:
             if kind.__name__ in ("OptimWrapper", "DataLoader", "TfmdDL") or _is_other_optimizer(kind):  # as in fastai
                 raise UserError(
                     f"run.prepare(...) cannot use {kind.__module__}.{kind.__name__}, because it is no subclass of torch's "
-                    "Optimizer or DataLoader; use torch's class instead. If your object wraps one of torch's, pass that one"
+                    "Optimizer or DataLoader; pass a torch optimizer or DataLoader, such as the one inside your object"
                 )
             if _wraps_optimizer(found):
                 raise UserError(

@@ -187,7 +187,7 @@ def warn_of_counter(script: PreparedScript) -> bool:
 
 @contextlib.contextmanager
 def watching_the_end(script: PreparedScript, epoch: int) -> Iterator[None]:
-    """Warn once if the first learner's script steps within this pass, although the run has reached its limit."""
+    """Warn once if the first learner calls `optimizer.step()` in a pass that began after the run's last epoch or token."""
     arrivals = script.engine.arrivals
     by_tokens = arrivals.run_over and (not script.epochs or (arrivals.spec is not None and arrivals.spec.until_tokens))
     over = (by_tokens or (script.epochs and epoch >= script.epochs)) and not script.replaying

@@ -69,8 +69,8 @@ def has_generator(owner: Any) -> bool:
 def reseed(owners: Sequence[Any], seed: int, streams: dict[int, int]) -> None:
     """Seed all generators among these objects and their attributes.
 
-    Two generators get the same seed only if the script has seeded them alike.
-    `streams`: position of a generator -> number of its seed. The first call fills it; pass the same dict in each call.
+    Two generators get the same seed only if the script gave them the same seed.
+    `streams` remembers which generators share a seed. The first call fills it; pass the same dict in each call.
     """
     found = [(x, *item) for x in owners for item in getattr(x, "__dict__", {}).items() if isinstance(item[1], GENERATORS)]
     found += [(None, "", x) for x in owners if isinstance(x, GENERATORS)]  # a list or a dict may hold them
