@@ -83,8 +83,8 @@ def wins(times: Any, peer: tuple[str, float], mbps: float) -> int:
 
 def test_the_comparisons_below_the_table_count_all_repetitions() -> None:
     fast, slow, alone = ("ddp:powersgd16-fp16", 100), ("ddp:powersgd8-fp16", 20), ("script:alone", 0)
-    assert f"won {wins(checked, fast, 100)} of the 24 times at 100 Mbit/s, and {wins(checked, slow, 20)} times at" in README
-    assert f"plesio lost to one machine alone {wins(checked, alone, 5)} of the 24" in README
+    assert f"won {wins(checked, fast, 100)} of the 25 times at 100 Mbit/s, and {wins(checked, slow, 20)} times at" in README
+    assert f"plesio lost to one machine alone {wins(checked, alone, 5)} of the 25" in README
     tuned, earlier = seconds("script:averaging75", 5), median(repeated("default", 100))
     assert f"every 75 steps ({min(tuned):.0f} to {max(tuned):.0f} s)" in README
     assert f"its median at 100 Mbit/s was {earlier:.0f} s, and PowerSGD won {wins(repeated, fast, 100)} times" in README
@@ -106,7 +106,9 @@ def test_the_repetition_on_a_slow_computer_is_quoted() -> None:
 def test_the_later_runs_with_kills_are_summed_up() -> None:
     runs = [file["kills"] for file in load("readme_check/churn*.json")]
     own, peer = (100 * median(run[name]["tokens_of_twin"] for run in runs) for name in ("killed", "ddp"))
-    assert f"{len(runs)} runs, plesio kept a median of {own:.0f} % of its tokens, and DDP with restarts {peer:.0f}" in README
+    spans = [percent_range([run[name]["tokens_of_twin"] for run in runs]) for name in ("killed", "ddp")]
+    assert f"{len(runs)} runs, plesio kept a median of {own:.0f} % of its tokens ({spans[0]})" in README
+    assert f"and DDP with restarts {peer:.0f} % ({spans[1]})" in README
     assert f"loss was at most {100 * max(run['killed']['loss_of_twin'] - 1 for run in runs):.0f} % higher" in README
     assert all(run["ddp"]["loss"] < run["killed"]["loss"] for run in runs)
 
