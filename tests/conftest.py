@@ -96,7 +96,7 @@ def stop_being_a_worker() -> Iterator[None]:
         sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, permissions.ImportGuard)]
         modules.record_imports.cache_clear()
         modules._loaded.clear()
-        vars(modules).update(_own_folders=(), _task_folders=(), _left_out=())
+        vars(modules).update(own_folders=(), _task_folders=(), _left_out=())
 
 
 @pytest.fixture(autouse=True)

@@ -181,6 +181,16 @@ def test_a_script_that_raises_fails_its_run_with_its_message(pool: PoolCommand) 
     assert row["state"] == "failed" and "no such data" in row["error"]
 
 
+def test_an_error_that_quotes_the_environment_puts_no_token_into_the_files_of_a_run(pool: PoolCommand) -> None:
+    (pool.code / "leaks.py").write_text("import os\nraise KeyError(f\"no data for {os.environ['PLESIO_TOKEN']}\")")
+    run = pool.command("run", "--on", str(pool.folder), "--name", "leaks", "--learners", "1", "leaks.py")
+    _, words = run.communicate(timeout=180)
+    assert run.returncode == 1 and "no data for [secret]" in words
+    folder, token = pool.folder / "runs" / "leaks", (pool.folder / "token").read_bytes().strip()
+    assert [path for path in folder.rglob("*") if path.is_file() and token in path.read_bytes()] == []
+    assert [(folder / name).stat().st_mode & 0o077 for name in ("pooled.json", "progress.json")] == [0, 0]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [(), ("--epochs", "1", "--learners", "1")])
 def test_the_error_of_a_script_after_its_training_is_named(pool: PoolCommand, limit: tuple[str, ...]) -> None:

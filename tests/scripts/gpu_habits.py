@@ -63,7 +63,7 @@ def main(habit: str) -> None:
 
     train = captured(step, optimizer) if habit == "step captured early" else step
     run = plesio.join()
-    model, optimizer, loader = run.prepare(model, optimizer, loader, evaluate=loss_of)
+    model, optimizer, loader = run.prepare(model, optimizer, loader, evaluate=None if habit == "moved late" else loss_of)
     if habit == "graphed":  # the graph takes batches of one size only; in eval mode, the model does not use it
         torch.cuda.make_graphed_callables(model, (batch.clone(),))
     if habit == "moved late":

@@ -94,8 +94,9 @@ def retry(
     matching: Annotated[str, typer.Option(help="Like --all, but only if the function or error contains this text.")] = "",
     as_json: AsJson = False,
 ) -> None:
-    """Retry dead letters: tasks that failed and have no retries left. They run the workers' present code.
+    """Retry dead letters: tasks that failed and have no retries left. They use the present content of their files.
 
+    A worker still searches the submitting program's folders first, even if these belong to a former release.
     Exits with code 1 if --all or --matching selects a task that cannot run again.
     """
     if bool(names) == (every or bool(matching)):

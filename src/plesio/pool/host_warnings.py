@@ -1,4 +1,4 @@
-"""Warnings about dead letters, and lost or stuck workers. `plesio up` prints them, because no client may be there."""
+"""Warnings about tasks, and about lost or stuck workers. `plesio up` prints them, because no client may be there."""
 
 from __future__ import annotations
 
@@ -43,6 +43,8 @@ class HostWarnings:
             yield from self._unless_repeated(UNIMPORTABLE, fn, volatile.ticked_s)
         while volatile.lost_nodes:
             yield from self._unless_repeated(LOST, volatile.lost_nodes.pop(), volatile.ticked_s)
+        while volatile.for_host:
+            yield from self._unless_repeated("{}", volatile.for_host.popleft(), volatile.ticked_s, 1000)
 
     def of_stuck_slots(self, state: PoolState) -> Iterator[str]:
         """Yield a warning if tasks wait for slots that seem stuck."""
@@ -52,9 +54,9 @@ class HostWarnings:
             if found:
                 yield printable(f"tasks wait, because {found[1]}", 1000)
 
-    def _unless_repeated(self, warning: str, name: str, now_s: float) -> Iterator[str]:
+    def _unless_repeated(self, warning: str, name: str, now_s: float, length: int = 200) -> Iterator[str]:
         recent = {x: at_s for x, at_s in self._warned_s.get(warning, {}).items() if now_s - at_s < AGAIN_S}
         self._warned_s[warning] = recent
         if name not in recent and len(recent) < MAX_WARNINGS:
             recent[name] = now_s
-            yield warning.format(printable_lines(name[:200]).replace("\n", " "))
+            yield warning.format(printable_lines(name[:length]).replace("\n", " "))

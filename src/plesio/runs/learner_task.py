@@ -22,6 +22,7 @@ from plesio.processes import logs
 from plesio.processes.child import die_with_parent
 from plesio.processes.launcher import MODULE
 from plesio.processes.restarts import RestartPolicy
+from plesio.processes.secret_texts import text_without_secrets
 from plesio.runs import code
 from plesio.runs.storage import OWN_SLOT, REQUESTS
 from plesio.training.core import names
@@ -51,8 +52,9 @@ def learner(membership: dict[str, object]) -> list[str]:
     Return the learner's warnings.
     Raises PlesioError with the script's error message if the script fails, and `Stopped` if the pool stops this task.
     """
+    known = (context.slot().token,)  # the run's report shows the errors and warnings
     try:
-        return _run_learner(msgspec.convert(membership, Membership))
+        return [text_without_secrets(text, known) for text in _run_learner(msgspec.convert(membership, Membership))]
     except OSError as error:  # such as a full disk
         raise PlesioError(f"slot {context.slot().slot} cannot start the learner: {error}") from error
 
@@ -82,11 +84,13 @@ def _run_learner(member: Membership) -> list[str]:
     number = slot.slot.rpartition(".")[2]
     own_gpu = gpus.share_of(int(number), gpus.visible_gpus()) if number.isdigit() else {}
     environment = {**os.environ, **own_gpu, **pool.environment(), logs.LOG_VARIABLE: str(log)}
-    run_until_done(member.name, lambda: _wait(_start(command, code_folder, environment, log)), log)
+    run_until_done(member.name, lambda: _wait(_start(command, code_folder, environment, log)), log, token=slot.token)
     return logs.take_warnings(log)
 
 
-def run_until_done(name: str, run: Callable[[], int], log: Path, sleep: Callable[[float], None] = time.sleep) -> None:
+def run_until_done(
+    name: str, run: Callable[[], int], log: Path, sleep: Callable[[float], None] = time.sleep, token: str = ""
+) -> None:
     """Call `run`, which returns the exit code of a learner's command, until it succeeds. Errors: see `learner`."""
     restarts, refusals = RestartPolicy(), RestartPolicy(first_s=2.0, longest_s=YIELDS_S)
     while True:
@@ -102,7 +106,7 @@ def run_until_done(name: str, run: Callable[[], int], log: Path, sleep: Callable
             pause_s = refusals.pause_s(0.0)
             print(f"plesio: waiting until the former {name} has left the run", file=sys.stderr, flush=True)
         else:
-            raise PlesioError(error or f"{name} ended with exit code {exit_code}")
+            raise PlesioError(text_without_secrets(error, (token,)) or f"{name} ended with exit code {exit_code}")
         sleep(pause_s)
 
 

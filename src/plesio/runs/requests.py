@@ -17,7 +17,7 @@ from plesio.processes import logs
 from plesio.processes.launcher import MODULE
 from plesio.runs import code
 from plesio.runs.run_task import LEAVE_S
-from plesio.runs.storage import CHUNK_BYTES, OWN_SLOT, QUEUE, RECORD, REQUESTS, Record, error_text, write_whole
+from plesio.runs.storage import CHUNK_BYTES, OWN_SLOT, PRIVATE, QUEUE, RECORD, REQUESTS, Record, error_text, write_whole
 from plesio.training.config_checks import check_config, check_index
 from plesio.training.core.spec import RunSpec, encode_spec
 
@@ -193,7 +193,7 @@ def _copy_file(client: Client, run: str, name: str, size_bytes: int, path: Path)
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f"{path.name}.part")
     temporary.unlink(missing_ok=True)
-    temporary.touch(0o600 if code.SECRET_NAME.fullmatch(path.name) else permissions.mode_of(path))
+    temporary.touch(0o600 if code.SECRET_NAME.fullmatch(path.name) or name in PRIVATE else permissions.mode_of(path))
     try:
         with temporary.open("wb") as file:
             for offset in range(0, max(1, size_bytes), CHUNK_BYTES):

@@ -23,6 +23,7 @@ from plesio.runs import code
 from plesio.training.launch.run_lock import POOLED_FILE
 
 RECORD, PROGRESS = POOLED_FILE, "progress.json"
+PRIVATE = RECORD, PROGRESS  # these files quote the errors of scripts, which can contain any secret
 CHUNK_BYTES = 4 << 20
 OWN_SLOT = {"@host": 1.0}  # only one slot has this tag; it is on the machine of the pool's coordinator
 QUEUE, REQUESTS = "runs", "@questions"  # the queue for runs and learners, and the queue for the coroutines in this file
@@ -84,6 +85,7 @@ def write(record: Record) -> None:
 def write_whole(path: Path, data: bytes) -> None:
     """Replace a file atomically: even if this process is killed, readers see the whole old or the whole new content."""
     temporary = path.with_name(f"{path.name}.{os.getpid()}")
+    temporary.touch(0o600 if path.name in PRIVATE else 0o666)
     temporary.write_bytes(data)
     temporary.replace(path)
 

@@ -76,8 +76,7 @@ class Run(StateKeeper):
     def __init__(self, settings: Any | None, first: bool) -> None:
         self._settings = settings
         self._engine: LearnerEngine | None = None
-        self._steps_per_unit = 1
-        self._steps_in_unit = 0
+        self._steps_per_unit, self._steps_in_unit = 1, 0
         self._in_unit = False
         self._dataset: Dataset | None = None
         self._seed = 0
@@ -99,6 +98,7 @@ class Run(StateKeeper):
         """True in one learner only, for everything that must happen once, such as printing or saving.
 
         If it dies, the oldest learner on the run's machine or pool takes its place at once. So read it before each use.
+        Before `prepare`, it is true in learner 0, even after a restart; see `restarted`.
         """
         self._seen_first = self._engine.participant.first.held if self._engine is not None else self._first
         if self.script is not None:
@@ -116,7 +116,7 @@ class Run(StateKeeper):
     def replaying(self) -> bool:
         """True while a late learner goes through the epochs that the run has finished, until its first step that counts.
 
-        The model does not change while this is true, so skip your check for early stopping. Keep calling `scheduler.step()`.
+        Meanwhile, the script's steps do not train, so skip your check for early stopping. Keep calling `scheduler.step()`.
         """
         from plesio.training.prepared.overruns import read_replaying
 

@@ -197,6 +197,14 @@ def test_the_clients_and_the_host_are_told_if_new_functions_keep_all_slots(case:
     assert len(said()) == (case == "stuck")  # the host does not repeat it
 
 
+def test_the_host_names_a_task_that_runs_a_second_time() -> None:
+    bench, host = hung_task(), HostWarnings()
+    assert list(host.take(bench.state.volatile)) == []
+    assert runs(live(bench, 100)) == {"b": [9]}
+    [said] = host.take(bench.state.volatile)
+    assert "task 1-9 takes far longer" in said and "a second time, on b;" in said
+
+
 def test_a_task_counts_as_stuck_once_its_reports_of_progress_have_ended() -> None:
     bench = Bench("a")
     for n in range(1, 8):

@@ -15,6 +15,7 @@ from plesio.errors import Fenced, StoreError, UserError
 from plesio.journal.driver import run_inline
 from plesio.journal.sqlite import SqliteStore
 from plesio.processes.launcher import ProcessSpec
+from plesio.processes.secret_texts import without_secrets
 from plesio.records import Version
 from plesio.training.core import names
 from plesio.training.core import stimuli as s
@@ -218,7 +219,7 @@ def test_secrets_stay_on_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_each_password_in_a_list_is_removed(value: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SERVERS", value)
     monkeypatch.setenv("UNQUOTED", "db://u:a@b;c@host?password=d;e,f")
-    cleaned = WorkingCopy(shared(tmp_path), tmp_path / "a", print)._without_secrets(b"first second a@b;c d;e,f")
+    cleaned = without_secrets(b"first second a@b;c d;e,f")
     assert cleaned.split() == [b"[secret]"] * 4
 
 
@@ -304,4 +305,4 @@ def test_a_servers_error_cannot_forge_a_line() -> None:
 
 def test_a_key_of_several_lines_is_removed_from_a_printed_dict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SIGNING_KEY", key := "first line\nsecond line")
-    assert b"line" not in WorkingCopy(shared(tmp_path), tmp_path / "a", print)._without_secrets(str({"a": key}).encode())
+    assert b"line" not in without_secrets(str({"a": key}).encode())

@@ -27,10 +27,14 @@ _ORDER = attrgetter("order")
 
 
 def pass_warning(tx: PoolTransaction, stimulus: s.WarnOfTask) -> None:
-    """Send a slot's warning to the task's client, if it is connected. The warning is not journaled."""
+    """Send a slot's warning to the task's client, or else to the pool's host. The warning is not journaled."""
     slot, session = tx.volatile.slots.get(stimulus.slot), tx.durable.sessions.get(client_of(stimulus.id), "")
-    if slot is not None and stimulus.id in slot.tasks and session in tx.volatile.online:
+    if slot is None or stimulus.id not in slot.tasks:
+        return
+    if session in tx.volatile.online:
         tx.order(e.SendWarning(session, stimulus.text[:MAX_WARNING]))
+    else:
+        tx.volatile.for_host.append(f"the worker {slot.node[:200]} says: {stimulus.text[:MAX_WARNING]}")
 
 
 def start_numbers(tx: PoolTransaction, stimulus: s.StartNumbers) -> None:

@@ -29,6 +29,10 @@ HUNG = "hung"  # the reason in the journal
 ASK_S = 1.0  # the pool asks only about a task that has waited this long, because an import pauses the slot's coroutines
 SAY_S = 30.0  # the user is told when a plain task has waited this long, and its slots have finished no task meanwhile
 STUCK_S = 120.0  # likewise, if the slots run plain tasks whose usual time is unknown
+COPIED = (
+    "task {} takes far longer than all earlier calls of {}, so the pool has started it a second time, on {}; "
+    "if such tasks are only slow, or must not run twice, set `timeout_s`"
+)
 
 
 def _overdue(state: PoolState | PoolTransaction) -> Iterator[tuple[SlotSchedule, TaskRecord]]:
@@ -56,6 +60,8 @@ def copy_hung_tasks(tx: PoolTransaction) -> None:
                 owner.copied_in_vain = task.id
         elif may_copy(tx, slot, task):
             start_copy(tx, task)
+            if task.id in volatile.copies:
+                volatile.for_host.append(COPIED.format(name_of(task.id), task.recipe.fn[:200], volatile.copies[task.id]))
 
 
 def requeue_behind_absent(tx: PoolTransaction) -> None:

@@ -176,6 +176,7 @@ class VolatilePool:
         self.old_letters = ResultSizes()  # dead letters that have left `delivered`, and the results that they need
         self.old_large_letters = ResultSizes()  # likewise, but with a value in a segment
         self.lost_nodes: set[str] = set()  # the nodes that were lost since the coordinator last looked
+        self.for_host: deque[str] = deque(maxlen=20)  # warnings about tasks; the coordinator prints and removes them
         self.unimportable = ""  # the function of the newest task that has failed because no worker can import it
         self.displaced_letters = False  # whether the pool has deleted a dead letter for lack of room
         self.freed_inputs = False  # whether it has freed a dead letter's large input since the last warning

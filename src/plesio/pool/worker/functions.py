@@ -22,7 +22,7 @@ from typing import Any
 from plesio import permissions
 from plesio.errors import Stopped, UserError
 from plesio.pool.core.options import NO_DEFAULTS, RECIPE_OPTIONS, CodeOrigin, Recipe, client_of
-from plesio.pool.worker import command_line, culprits, data_files, modules
+from plesio.pool.worker import command_line, copies, culprits, data_files, modules
 from plesio.pool.worker.settings import QueuedTask
 
 CHECK_S = 0.1  # for a function that was submitted by name, a slot checks this often whether files were edited
@@ -126,6 +126,8 @@ class Functions:
         self._checked[key] = folders
         if item.id and not item.fn.startswith("plesio."):
             self._check_data_files(item, f"{module}:{path}")
+            if warning := copies.former_release(module, folders):
+                self.warn(item.id, warning)
 
     def _check_data_files(self, item: QueuedTask, name: str) -> None:
         """Warn a program if its function keeps the content of a file that had changed before the program's first task."""

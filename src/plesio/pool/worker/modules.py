@@ -61,7 +61,7 @@ task_search: ContextVar[tuple[str, ...]] = ContextVar("task_search", default=())
 plain_helpers = b""  # the helpers of the running plain task; its threads do not inherit `task_helpers`
 is_gateway = False  # whether this process only submits tasks for others; a deployment can leave its folder outdated
 _loaded: dict[str, LoadedFile] = {}  # by module name
-_own_folders: tuple[str, ...] = ()  # the folders with which the worker was started
+own_folders: tuple[str, ...] = ()  # the folders with which the worker was started
 _task_folders: tuple[str, ...] = ()  # the folders of the program that submitted the latest task
 _left_out: tuple[str, ...] = ()  # the task's folders that are not on `sys.path`; see `_is_searchable`
 
@@ -91,8 +91,8 @@ class _RecordingGuard(permissions.ImportGuard):
 @functools.cache
 def record_imports() -> None:
     """From now on, record the user's modules that this worker imports. Idempotent."""
-    global _own_folders
-    _own_folders = user_folders()
+    global own_folders
+    own_folders = user_folders()
     _RecordingGuard().install()
 
 
@@ -243,7 +243,7 @@ def use_folders(folders: tuple[str, ...]) -> None:
     if folders != _task_folders or any(map(_is_searchable, _left_out)):
         _task_folders, _left_out = folders, tuple(x for x in folders if not _is_searchable(x))
         sys.path[:] = [x for x in sys.path if x not in _left_out]
-        _search_first(tuple(x for x in (*folders, *_own_folders) if x not in _left_out))
+        _search_first(tuple(x for x in (*folders, *own_folders) if x not in _left_out))
 
 
 def _is_searchable(folder: str) -> bool:
@@ -257,7 +257,7 @@ def _is_searchable(folder: str) -> bool:
 
 def prefer_own_copy(module: str, folders: tuple[str, ...]) -> tuple[str, ...]:
     """Return the folders to search. The worker's own folders precede `folders` if they have this module."""
-    return tuple(dict.fromkeys((*_own_folders, *folders))) if any(places(module, _own_folders)) else folders
+    return tuple(dict.fromkeys((*own_folders, *folders))) if any(places(module, own_folders)) else folders
 
 
 def with_script_folder(script: str, folders: tuple[str, ...]) -> tuple[str, ...]:

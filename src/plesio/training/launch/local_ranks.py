@@ -13,10 +13,11 @@ from plesio.processes.launcher import ProcessSpec
 from plesio.training.core import names
 from plesio.training.groups import messages as m
 
-BEFORE_SCRIPT = (  # these replace functions of torch, which a script may import by name
+BEFORE_SCRIPT = (  # these replace functions that a script may import by name
     "plesio.training.learner.loads:watch",
     "plesio.training.tensors.graphs:watch",
     "plesio.training.prepared.losses:hide_hooks",
+    "plesio.training.restarts:watch",
 )
 
 

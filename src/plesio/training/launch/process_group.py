@@ -40,6 +40,7 @@ from plesio.training.launch.local_ranks import LocalRanks, take_waits
 from plesio.training.launch.managed import REGIONAL, ManagedProcess
 from plesio.training.launch.recorded_errors import ShownWarnings, deleted, ended_late, error_of, has_recorded_error
 from plesio.training.launch.waits import WaitReporter
+from plesio.training.restarts import Restarts
 from plesio.wire import channel as wire
 from plesio.wire.handshake import Ticket
 from plesio.wire.reconnect import keep_connected
@@ -66,8 +67,7 @@ class ProcessGroup:
         show: Callable[[m.Status], None] = lambda status: None,
     ) -> None:  # fmt: skip
         self.run_dir, self.token = run_dir, token
-        self.tls = tls
-        self.say = say
+        self.tls, self.say, self._restarts = tls, say, Restarts(run_dir)
         self.show = show  # called with each new status of the run
         self.launcher = LocalLauncher(run_dir / "logs", () if gpus.may_exist() else SCRIPT_MODULES, same_hashes=True)
         self.children = {name: ManagedProcess(name) for name in children}
@@ -84,9 +84,8 @@ class ProcessGroup:
         self.tasks: set[asyncio.Task[None]] = set()
         self.region = ""  # the region of this group's learners
         self._regional: socket.socket | None = None
-        self.ranks = LocalRanks()
         self.name_secret = ""  # the learners' proofs are derived from it; without a shared store, so are their tickets
-        self.watch = m.WatchStatus()
+        self.ranks, self.watch = LocalRanks(), m.WatchStatus()
         self.journal_watch, self._warnings = JournalWatch(run_dir), ShownWarnings(lambda line: self.say(line))
 
     def add_regional(self, listener: socket.socket) -> None:
@@ -175,8 +174,9 @@ class ProcessGroup:
         All learners start with the same random numbers, so they split their data alike. torch's come from the zygote.
         `slowdown`: how many times longer each training step takes, for experiments.
         """
-        own_gpu = gpus.share_of(self.learners.index(child), gpus.visible_gpus())
-        env = {**env, **own_gpu, "OMP_NUM_THREADS": "1", "PLESIO_SLOWDOWN": str(slowdown)}
+        env = env | self._restarts.environment(bool(child.generation or (self.status and self.status.merged_tokens)))
+        env |= gpus.share_of(self.learners.index(child), gpus.visible_gpus())
+        env |= {"OMP_NUM_THREADS": "1", "PLESIO_SLOWDOWN": str(slowdown)}
         seed = int(sha256(f"seed {self.token}".encode()).hexdigest()[:8], 16)
         secrets = {**self.secrets, SEED_VARIABLE: str(seed), names.PROOF_VARIABLE: self.proof(child.member)}
         return self.ranks.adapt(ProcessSpec(name=child.name, script=script, argv=argv, env=env, secrets=secrets))

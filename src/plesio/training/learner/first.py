@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from plesio.processes import logs
+from plesio.training import restarts
 from plesio.training.core.effects import SetFirst
 from plesio.training.protocol import FIRST_DIED, HANDS_OVER, TAKES_OVER
 
@@ -84,6 +85,7 @@ class FirstRole:
             self.on_change(self.saves)
 
     def after_step(self) -> None:
+        restarts.has_stepped = True
         if self._inherited_at is not None:
             self.on_change(self.saves)
 

@@ -1,10 +1,12 @@
-"""The method of `Run` that keeps a script's own state. Imports no torch until a script calls it."""
+"""The members of `Run` that help a script through a restart. Imports no torch until a script calls them."""
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Any
 
 from plesio.errors import UserError
+from plesio.training import restarts
 from plesio.training.groups.interface import GroupMember
 
 if TYPE_CHECKING:
@@ -16,6 +18,14 @@ class StateKeeper(GroupMember):
 
     script: PreparedScript | None
     _prepared: bool
+
+    @property
+    def restarted(self) -> bool:
+        """True if the run was under way when this process started: after a fault, after a resume, or in a late learner.
+
+        It is valid before `prepare`. Clear an output folder only under `if run.first and not run.restarted:`.
+        """
+        return bool(os.environ.get(restarts.VARIABLE))
 
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Keep the script's own state, such as an EMA copy or a best score, through restarts and `plesio resume`.

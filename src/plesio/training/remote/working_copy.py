@@ -5,18 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import os
 import re
 import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from urllib.parse import unquote
 
 import msgspec
 
 from plesio import permissions
 from plesio.errors import Fenced, StoreError, UserError
+from plesio.processes.secret_texts import without_secrets
 from plesio.training.remote import journal_copies, owners
 from plesio.training.remote.files import RemoteFiles
 from plesio.training.reports.files import replace
@@ -31,12 +30,6 @@ UPLOAD_S = 10.0  # the shortest pause between two uploads of the logs
 COPIED = re.compile(
     r"(run|summary|trace)\.json|(events|metrics|followers|spans|spans\.1)\.jsonl|report\.html|logs/[\w.-]+\.log(\.1)?"
 )
-SECRET_NAME = re.compile(r"(SECRET|TOKEN|PASSWORD|KEY)$", re.I)  # of environment variables that are removed from logs
-URL_PASSWORD = re.compile(r"://(?=[^/:\s]*:(\S+@))")  # in any environment variable; a user's name can contain @
-URL_OPTION = re.compile(r"(?:SECRET|TOKEN|PASSWORD|KEY)=(?=([^&\s]+))", re.I)  # the same, as in `?password=...`
-# A log can have lines from an earlier command. This command does not know those secrets, but can find them by their names.
-PRINTED_SECRET = re.compile(rb"(PLESIO_\w{1,40}\W{1,80})[0-9a-f]{32,}( [0-9a-f]{32,})*")
-MIN_SECRET_CHARACTERS = 4  # a shorter value, such as the 1 of a switch, occurs everywhere in a log
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -183,20 +176,5 @@ class WorkingCopy:
                 if self._uploaded.get(name) != state and self.leads():
                     data = path.read_bytes()
                     owners.check(files, self.owner)
-                    files.write(name, self._without_secrets(data) if name.startswith("logs/") else data)
+                    files.write(name, without_secrets(data, self.secrets) if name.startswith("logs/") else data)
                     self._uploaded[name] = state
-
-    def _without_secrets(self, log: bytes) -> bytes:
-        found = [value.strip() for name, value in os.environ.items() if SECRET_NAME.search(name)]
-        in_urls = [x for value in (*os.environ.values(), *self.secrets) for x in _passwords_in(value)]
-        secrets = {x for x in (*self.secrets, *found, *in_urls, *map(unquote, in_urls)) if len(x) >= MIN_SECRET_CHARACTERS}
-        secrets |= {repr(x)[1:-1] for x in secrets}  # as in `print(os.environ)`, which escapes line breaks
-        for secret in sorted(secrets, key=len, reverse=True):  # one secret can contain another
-            log = log.replace(os.fsencode(secret), b"[secret]")
-        return PRINTED_SECRET.sub(rb"\1[secret]", log)
-
-
-def _passwords_in(value: str) -> list[str]:
-    """Return each text in a variable's value that may be a password. A separator may also be a part of the password."""
-    rests = [(x, "@") for x in URL_PASSWORD.findall(value)] + [(x, "[;,\"']|$") for x in URL_OPTION.findall(value)]
-    return [rest[: end.start()] for rest, separator in rests for end in re.finditer(separator, rest)]

@@ -1,0 +1,91 @@
+"""Tells a learner whether the run was under way before its process, and saves what its script then deletes at its start.
+
+Many scripts clear their output folder first. A restarted script does that again, and so deletes the run's checkpoints.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import shutil
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from plesio.processes import logs
+
+VARIABLE = "PLESIO_RESTARTED"  # when the run began, in Unix seconds; empty in a process that begins the run
+SHARE_OF_DISK = 0.1  # the copies may take this share of the free space
+DELETES = (
+    "after a restart, the script deletes {}, which has files from this run. {}. "
+    "To delete it only when the run begins, write `if run.first and not run.restarted:`"
+)
+has_stepped = False  # after its first step, a script deletes its old checkpoints on purpose
+
+
+class Restarts:
+    """The command's side. Create it before the coordinator starts, which writes the run's events."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._resumed, self._began_unix_s = (run_dir / "events.jsonl").exists(), time.time()
+        with contextlib.suppress(OSError, KeyError, msgspec.MsgspecError):  # the folder of `plesio join` has no run.json
+            self._began_unix_s = msgspec.json.decode((run_dir / "run.json").read_bytes())["started_unix_s"]
+
+    def environment(self, under_way: bool) -> dict[str, str]:
+        """Return the variables for a new learner. `under_way`: whether it or the run has trained under this command."""
+        return {VARIABLE: str(self._began_unix_s) if under_way or self._resumed else ""}
+
+
+def watch() -> None:
+    """Replace `shutil.rmtree` if this learner is restarted. A learner's process calls this before its script."""
+    if not (began := os.environ.get(VARIABLE)):
+        return
+    rmtree, pid, now_unix_s = shutil.rmtree, os.getpid(), time.time()
+
+    @functools.wraps(rmtree)
+    def keep_and_delete(path: Any, *args: Any, **kwargs: Any) -> None:
+        is_temporary = sys._getframe(1).f_globals is vars(tempfile)
+        if not (has_stepped or is_temporary) and os.getpid() == pid and kwargs.get("dir_fd") is None:
+            _keep(Path(os.fsdecode(path)), float(began), now_unix_s)
+        rmtree(path, *args, **kwargs)
+
+    shutil.rmtree = keep_and_delete  # type: ignore[assignment]
+
+
+def _keep(folder: Path, began_unix_s: float, restarted_unix_s: float) -> None:
+    """If the folder has a file from between these two times, copy all of the run's files in it, and warn."""
+    files = {}
+    for path in () if os.path.islink(folder) else (parent / name for parent, _, names in folder.walk() for name in names):
+        with contextlib.suppress(OSError):
+            if path.is_file(follow_symlinks=False) and (status := path.stat()).st_mtime >= began_unix_s:
+                files[path] = status
+    if not any(status.st_mtime < restarted_unix_s for status in files.values()):
+        return
+    try:
+        (root := Path(os.environ["PLESIO_RUN_DIR"], "replaced")).mkdir(0o700, exist_ok=True)
+        if root.is_relative_to(folder.resolve()):
+            outcome = "It contains the run's own folder, too"
+        elif sum(status.st_size for status in files.values()) > SHARE_OF_DISK * shutil.disk_usage(root).free:
+            outcome = "They are too large for a copy"
+        else:
+            copies = Path(tempfile.mkdtemp(prefix=f"{folder.resolve().name[:100]}-", dir=root))
+            for path in files:
+                _copy(path, copies / path.relative_to(folder))
+            outcome = f"plesio has kept them in {copies}"
+    except OSError as error:
+        outcome = f"plesio cannot copy them: {error.strerror}"
+    logs.warn(DELETES.format(folder, outcome))
+
+
+def _copy(path: Path, to: Path) -> None:
+    to.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(FileNotFoundError):  # another learner deletes the folder, too
+        try:
+            to.hardlink_to(path)
+        except OSError:  # such as on another file system
+            shutil.copy2(path, to)
