@@ -309,6 +309,18 @@ def test_a_late_round_of_one_step_is_careful_with_momentum_only_if_all_are_short
     assert (closed.chance > 0) == is_careful
 
 
+def test_the_outer_step_is_careful_with_momentum_again_while_half_of_the_learners_are_absent() -> None:
+    members, careful = Members(strategy="decoupled"), []
+    for seq in range(2, 42):
+        if seq == 40:
+            members.give(s.ProcessEnded("learner-0", "x", "killed"))
+        names = [member.name for member in members.state.durable.live_members]
+        members.give(*(s.PushArrived("y", Contribution("r", x, 1, seq, (Version(1, seq - 1),), 8, 8)) for x in names))
+        careful.append((closed := members.state.durable.merging).chance > 0)
+        members.give(s.Merged("y", closed.version))
+    assert careful[-4:] == [False, False, True, True]
+
+
 @pytest.mark.parametrize(
     ("strategy", "every", "averages"), [("decoupled", 1, True), ("decoupled", 8, False), ("diloco", 1, False)]
 )

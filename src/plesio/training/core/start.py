@@ -46,7 +46,7 @@ def first_share(every: float) -> float:
     return 1.0 - NOISY_STEPS / max(every, 2 * NOISY_STEPS)
 
 
-def chance_cosine(every: float, steps: float, longest: float) -> float:
+def chance_cosine(every: float, steps: float, longest: float, halved: bool = False) -> float:
     """Return the cosine between successive deltas below which the outer step takes no momentum.
 
     An inner momentum of .9 repeats each gradient's noise in the next steps. So deltas of fewer than INDEPENDENT_STEPS
@@ -56,8 +56,9 @@ def chance_cosine(every: float, steps: float, longest: float) -> float:
     very short epochs. There the two momenta would multiply, and make the training unstable.
     `every`: see `first_share`. `steps`: how many steps of each learner are merged.
     `longest`: about the largest `every` of the recent rounds.
+    `halved`: whether half of the run's learners are absent. Then it does not fall either, because the mean has more noise.
     """
-    fading = min(1.0, max(0.0, 2.0 - steps / CAREFUL_STEPS, 2.0 - longest / FEW_STEPS))
+    fading = min(1.0, max(float(halved), 2.0 - steps / CAREFUL_STEPS, 2.0 - longest / FEW_STEPS))
     return fading * 0.2 * math.log2(INDEPENDENT_STEPS / min(max(every, 2.0), INDEPENDENT_STEPS))
 
 
