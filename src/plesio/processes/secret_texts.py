@@ -15,11 +15,11 @@ PRINTED_SECRET = re.compile(rb"(PLESIO_\w{1,40}\W{1,80})[0-9a-f]{32,}( [0-9a-f]{
 MIN_SECRET_CHARACTERS = 4  # a shorter value, such as the 1 of a switch, occurs everywhere in a log
 
 
-def without_secrets(log: bytes, known: Collection[str] = ()) -> bytes:
+def without_secrets(log: bytes, known: Collection[str] = (), shortest: int = MIN_SECRET_CHARACTERS) -> bytes:
     """Replace the `known` secrets, plesio's tokens, and the secrets of this process's environment."""
     found = [value.strip() for name, value in os.environ.items() if SECRET_NAME.search(name)]
     in_urls = [x for value in (*os.environ.values(), *known) for x in _passwords_in(value)]
-    secrets = {x for x in (*known, *found, *in_urls, *map(unquote, in_urls)) if len(x) >= MIN_SECRET_CHARACTERS}
+    secrets = {x for x in (*known, *found, *in_urls, *map(unquote, in_urls)) if len(x) >= shortest}
     secrets |= {repr(x)[1:-1] for x in secrets}  # as in `print(os.environ)`, which escapes line breaks
     for secret in sorted(secrets, key=len, reverse=True):  # one secret can contain another
         log = log.replace(os.fsencode(secret), b"[secret]")
@@ -27,8 +27,8 @@ def without_secrets(log: bytes, known: Collection[str] = ()) -> bytes:
 
 
 def text_without_secrets(text: str, known: Collection[str] = ()) -> str:
-    """Like `without_secrets`, for a text."""
-    return without_secrets(text.encode(errors="backslashreplace"), known).decode(errors="replace")
+    """Like `without_secrets`, for a message. It keeps short values, so that `SORT_KEY=model` does not garble it."""
+    return without_secrets(text.encode(errors="backslashreplace"), known, shortest=8).decode(errors="replace")
 
 
 def _passwords_in(value: str) -> list[str]:

@@ -203,6 +203,7 @@ class Status(WireMessage, frozen=True):
     lost_steps: int = 0  # see `stream_parts.lost_steps`
     part_steps: dict[int, int] = {}  # how many steps each part of a stream has had
     unequal_steps: tuple[int, ...] = ()  # see `stream_parts.unequal_steps`
+    started_unix_s: float = 0.0  # when the run was started
 
 
 class SubscribeVersions(WireMessage, frozen=True):

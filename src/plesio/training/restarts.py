@@ -13,32 +13,39 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from plesio.processes import logs
 
+if TYPE_CHECKING:
+    from plesio.training.protocol import Status
+
 VARIABLE = "PLESIO_RESTARTED"  # when the run began, in Unix seconds; empty in a process that begins the run
 SHARE_OF_DISK = 0.1  # the copies may take this share of the free space
 DELETES = (
     "after a restart, the script deletes {}, which has files from this run. {}. "
-    "To delete it only when the run begins, write `if run.first and not run.restarted:`"
+    "To delete it only when the run begins, write `if run.first and not run.restarted:`. "
+    "In a loop over the epochs, write `if run.first and not run.replaying:`"
 )
 has_stepped = False  # after its first step, a script deletes its old checkpoints on purpose
 
 
 class Restarts:
-    """The command's side. Create it before the coordinator starts, which writes the run's events."""
+    """The command's side. `under_way`: whether the run had trained before this command, as far as the command knows."""
 
     def __init__(self, run_dir: Path) -> None:
-        self._resumed, self._began_unix_s = (run_dir / "events.jsonl").exists(), time.time()
-        with contextlib.suppress(OSError, KeyError, msgspec.MsgspecError):  # the folder of `plesio join` has no run.json
+        self.under_way, self._began_unix_s = False, 0.0
+        with contextlib.suppress(OSError, KeyError, msgspec.MsgspecError):  # the folder of `plesio join` has neither file
             self._began_unix_s = msgspec.json.decode((run_dir / "run.json").read_bytes())["started_unix_s"]
+            with (run_dir / "events.jsonl").open("rb") as events:
+                self.under_way = any(b'"VersionMerged"' in line for line in events)
 
-    def environment(self, under_way: bool) -> dict[str, str]:
-        """Return the variables for a new learner. `under_way`: whether it or the run has trained under this command."""
-        return {VARIABLE: str(self._began_unix_s) if under_way or self._resumed else ""}
+    def environment(self, status: Status | None, has_joined: bool) -> dict[str, str]:
+        """Return the variables for a learner's new process. `has_joined`: whether the learner has taken part before."""
+        restarted = self.under_way or has_joined or (status is not None and status.merged_tokens > 0)
+        return {VARIABLE: str(status.started_unix_s if status is not None else self._began_unix_s) if restarted else ""}
 
 
 def watch() -> None:
@@ -49,8 +56,8 @@ def watch() -> None:
 
     @functools.wraps(rmtree)
     def keep_and_delete(path: Any, *args: Any, **kwargs: Any) -> None:
-        is_temporary = sys._getframe(1).f_globals is vars(tempfile)
-        if not (has_stepped or is_temporary) and os.getpid() == pid and kwargs.get("dir_fd") is None:
+        is_temporary = getattr(sys._getframe().f_back, "f_globals", None) is vars(tempfile)  # `atexit` has no frame
+        if path and not (has_stepped or is_temporary) and os.getpid() == pid and kwargs.get("dir_fd") is None:
             _keep(Path(os.fsdecode(path)), float(began), now_unix_s)
         rmtree(path, *args, **kwargs)
 

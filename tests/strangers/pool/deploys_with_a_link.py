@@ -1,5 +1,5 @@
 # run: python FILE 127.0.0.1:FREE_PORT
-# prints: ...says: tasks that were submitted from .../r1 run the code there, although .../current now points to .../r2. ...
+# prints: ...says: tasks that were submitted from .../r1 run the code there, although .../current points to .../r2. ...
 # prints: in the former release: 170
 # prints: after the rename: 107
 """Capistrano's habit: each release has a folder, and a link points to the newest one. Tasks wait during a deployment."""

@@ -5,8 +5,10 @@
 # prints: restarted: False True
 # never: deletes careful
 # never: deletes rotated
+# never: Traceback
 """ddim's habit: the script clears its output folder before it builds its model."""
 
+import atexit
 import os
 import signal
 from pathlib import Path
@@ -41,4 +43,4 @@ for epoch in range(3):
             (folder / "0.txt").write_text(f"{folder}: saved before the kill\n")
         Path("killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
-rmtree("rotated")
+atexit.register(rmtree, "rotated")

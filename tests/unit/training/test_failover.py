@@ -227,3 +227,15 @@ def test_a_leader_yields_only_to_a_live_one_on_a_higher_timeline(
     ended: Any = SimpleNamespace(wait=wait)
     assert wait_for_other_leader(RemoteFiles(f"file://{tmp_path}", print), lambda: 2, ended) == yields
     assert (tmp_path / "owners/timeline-2").exists()
+
+
+def test_a_leader_does_not_yield_to_an_old_file_that_a_listing_has_missed(tmp_path: Path) -> None:
+    (file := tmp_path / "owners/timeline-2").parent.mkdir()
+    listed = [False, True, False, True, True]
+
+    def wait(_: float) -> bool:
+        file.write_text("old") if listed.pop(0) else file.unlink(missing_ok=True)
+        return not listed
+
+    ended: Any = SimpleNamespace(wait=wait)
+    assert not wait_for_other_leader(RemoteFiles(f"file://{tmp_path}", print), lambda: 1, ended)

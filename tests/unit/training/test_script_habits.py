@@ -74,14 +74,21 @@ def test_a_prepared_model_compiles_into_one_graph(kind: Any, monkeypatch: pytest
     assert (learner.script._loss is not None) == (kind is dict)
 
 
-@pytest.mark.parametrize("backend", ["eager", "aot_eager"])
-@pytest.mark.parametrize(("change", "shown"), [("", 6), ("loss /= 2", 6), ("loss += 1", 7), ("loss += 1; loss /= 2", 3.5)])
-def test_a_model_that_returns_its_loss_compiles_into_one_graph(change: str, shown: float, backend: str) -> None:
+@pytest.mark.parametrize(
+    ("penalty", "change", "shown"),
+    [(0, "", 6), (0, "loss /= 2", 6), (0, "loss += 1", 7), (4, "", 10), (4, "loss /= 2", 10)],
+)
+def test_a_model_that_returns_its_loss_compiles_into_one_graph(penalty: int, change: str, shown: float) -> None:
+    def compute(x: torch.Tensor) -> Any:
+        loss = learner.model(x)
+        loss += penalty
+        return loss
+
     torch.compiler.reset()
     learner = Learner(Dealer(), 0)
     torch.nn.init.ones_(learner.model.weight)
     learner.model.forward = lambda x: (x * learner.model.weight).sum()
-    loss = torch.compile(learner.model, fullgraph=True, backend=backend)(torch.full((1, 1), 6.0))
+    loss = torch.compile(compute if penalty else learner.model, fullgraph=True, backend="aot_eager")(torch.full((1, 1), 6.0))
     exec(change, {"loss": loss})
     loss.backward()
     assert learner.script.guess.take() == shown

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 from pathlib import Path
 
 from plesio.pool.worker import modules
 
 Versions = dict[str, str]  # name of a user's module -> digest of its file; see `modules.versions`
-MAX_ENTRIES = 1000  # of a folder, in the search for a deployment's link
-FORMER_RELEASE = (
-    "tasks that were submitted from {0} run the code there, although {1} now points to {2}. "
-    "To run the new code, restart the programs in {0}, then rename that folder, and retry the tasks that fail"
+LINK = "current"  # tools for deployments give this name to the link to the active release
+OTHER_RELEASE = (
+    "tasks that were submitted from {0} run the code there, although {1} points to {2}. "
+    "If that code is outdated, end the programs that use it, rename its folder, and retry the tasks that then fail"
 )
 
 
@@ -45,24 +44,17 @@ def versions_here(fn: str) -> Versions:
     return found
 
 
-def former_release(module: str, folders: tuple[str, ...]) -> str:
+def other_release(module: str, folders: tuple[str, ...]) -> str:
     """Return a warning if a deployment's link points to this worker's folder, but a task's module is in a sibling of it."""
     file = Path(module) if module.endswith(".py") else next(modules.places(module, folders), Path())
     for own in map(Path, modules.own_folders if file.is_absolute() else ()):
         depth = len(Path(os.path.commonpath((file, own))).parts) + 1
-        old, new = Path(*file.parts[:depth]), Path(*own.parts[:depth])
-        if len(own.parts) >= depth and file.is_relative_to(old.joinpath(*own.parts[depth:])):
-            with contextlib.suppress(OSError):
-                links = _links_near(new) if new.joinpath(*file.parts[depth:]).is_file() else {}
-                if new in links and old.resolve() not in links:
-                    return FORMER_RELEASE.format(old, links[new], new)
+        other, release = Path(*file.parts[:depth]), Path(*own.parts[:depth])
+        if len(own.parts) >= depth and os.path.isfile(release.joinpath(*file.parts[depth:])):
+            for link in (folder / LINK for folder in release.parents[:2]):
+                if os.path.islink(link) and link.resolve() == release != other.resolve():
+                    return OTHER_RELEASE.format(other, link, release)
     return ""
-
-
-def _links_near(release: Path) -> dict[Path, Path]:
-    """Return the symbolic links in a release's parent and grandparent, by their targets."""
-    entries = (x for folder in release.parents[:2] for x in itertools.islice(folder.iterdir(), MAX_ENTRIES))
-    return {x.resolve(): x for x in entries if x.is_symlink()}
 
 
 def differing(first: Versions, second: Versions) -> str:

@@ -126,7 +126,7 @@ class Functions:
         self._checked[key] = folders
         if item.id and not item.fn.startswith("plesio."):
             self._check_data_files(item, f"{module}:{path}")
-            if warning := copies.former_release(module, folders):
+            if warning := copies.other_release(module, folders):
                 self.warn(item.id, warning)
 
     def _check_data_files(self, item: QueuedTask, name: str) -> None:

@@ -38,7 +38,8 @@ def wait_for_other_leader(files: RemoteFiles, timeline: Callable[[], int], ended
                 files.write(f"{FOLDER}/timeline-{own}", secrets.token_bytes(8))
             higher = (x[0] for x in map(NAME.fullmatch, files.sizes(FOLDER)) if x and int(x[1]) > own)
             now = {name: files.read(f"{FOLDER}/{name}") for name in higher}
-            if before[0] == own == timeline() and any(x and x != before[1].get(name) for name, x in now.items()):
+            has_changed = any(x and before[1].get(name) not in (None, x) for name, x in now.items())
+            if has_changed and before[0] == own == timeline():
                 return True
             before = own, now
     return False

@@ -67,7 +67,7 @@ class ProcessGroup:
         show: Callable[[m.Status], None] = lambda status: None,
     ) -> None:  # fmt: skip
         self.run_dir, self.token = run_dir, token
-        self.tls, self.say, self._restarts = tls, say, Restarts(run_dir)
+        self.tls, self.say, self.restarts = tls, say, Restarts(run_dir)
         self.show = show  # called with each new status of the run
         self.launcher = LocalLauncher(run_dir / "logs", () if gpus.may_exist() else SCRIPT_MODULES, same_hashes=True)
         self.children = {name: ManagedProcess(name) for name in children}
@@ -174,7 +174,7 @@ class ProcessGroup:
         All learners start with the same random numbers, so they split their data alike. torch's come from the zygote.
         `slowdown`: how many times longer each training step takes, for experiments.
         """
-        env = env | self._restarts.environment(bool(child.generation or (self.status and self.status.merged_tokens)))
+        env = env | self.restarts.environment(self.status, child.generation > 0)
         env |= gpus.share_of(self.learners.index(child), gpus.visible_gpus())
         env |= {"OMP_NUM_THREADS": "1", "PLESIO_SLOWDOWN": str(slowdown)}
         seed = int(sha256(f"seed {self.token}".encode()).hexdigest()[:8], 16)

@@ -60,6 +60,7 @@ class FailoverSupervisor(Supervisor):
         self.leader = leader
         if leader is not None:  # the leader's coordinator does not know this command's own secret
             self.name_secret = leader.secret
+            self.restarts.under_way = True
         self.name = f"{socket.gethostname()}, pid {os.getpid()}, id {secrets.token_hex(3)}"
         self.lease_file = LeaseFile(plan.run_dir)
         self.store = store_of(plan.run_dir)

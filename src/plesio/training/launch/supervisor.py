@@ -19,6 +19,7 @@ from plesio.core.refusals import printable_lines
 from plesio.errors import PlesioError, PortInUse, UserError
 from plesio.processes.frozen import FreezeWatch
 from plesio.processes.launcher import ProcessSpec
+from plesio.processes.secret_texts import text_without_secrets
 from plesio.training import protocol as m
 from plesio.training.core import hangs, names
 from plesio.training.core import stimuli as s
@@ -97,9 +98,8 @@ class Supervisor(ProcessGroup):
             m.WRONG_SAMPLES, m.WRONG_MEAN,
         )  # fmt: skip
         senders = dict[str, list[str]]()
-        for child in self.learners:
-            for text in (x for x in child.warnings if any(mark in x for mark in marks)):
-                senders.setdefault(printable_lines(text), []).append(child.name)
+        for name, text in ((c.name, x) for c in self.learners for x in c.warnings if any(mark in x for mark in marks)):
+            senders.setdefault(printable_lines(text_without_secrets(text, self.launcher.secrets)), []).append(name)
         return [f"{', '.join(names)}: {x}" if "this learner" in x.lower() else x for x, names in senders.items()]
 
     def stream_warnings(self) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import re
 import sys
@@ -20,7 +21,6 @@ from plesio.training.tensors import graphs
 
 # Autograd's nodes whose result is a multiple of a scalar, if that scalar is their only input with a gradient.
 SCALING = re.compile(r"(Mul|Div|Neg|Mean|Sum|ToCopy|Clone)Backward\d")
-IN_PLACE = "MulBackward", "DivBackward", "AddBackward", "SubBackward"  # the nodes of `*=`, `/=`, `+=` and `-=`
 HOOK_ID = -1
 FIRST_LOSSES = 2 * COMPARED_STEPS
 
@@ -48,13 +48,12 @@ class GuessedLoss:
         """Remember the scalar tensors in `output` that require a gradient. If it has none, keep the earlier ones."""
         parts = output if isinstance(output, tuple) else (output,)
         if found := [x for x in parts if isinstance(x, Tensor) and x.dim() == 0 and x.requires_grad]:
-            edges = [None if torch.compiler.is_compiling() else (x.grad_fn, x.output_nr) for x in found]  # see `_first_edge`
-            self.scalars, self._originals = found, [(edge, x.detach().clone()) for edge, x in zip(edges, found, strict=True)]
+            known = () if torch.compiler.is_compiling() else found  # compiled code cannot read an edge; see `_unscaled`
+            self.scalars, self._originals = found, [((x.grad_fn, x.output_nr), x.detach().clone()) for x in known]
 
     def on_backward(self, roots: Any) -> None:
         root = roots[0] if isinstance(roots, (list, tuple)) and len(roots) == 1 else roots
-        originals = ((edge or _first_edge(x), value) for x, (edge, value) in zip(self.scalars, self._originals, strict=True))
-        candidates = (*originals, *(((x.grad_fn, x.output_nr), x.detach()) for x in self.scalars))
+        candidates = (*self._originals, *(((x.grad_fn, x.output_nr), _unscaled(x)) for x in self.scalars))
         found = next((x for edge, x in candidates if isinstance(root, Tensor) and _is_multiple(root, edge)), None)
         if found is None:
             self._others = True
@@ -70,13 +69,16 @@ class GuessedLoss:
         return found
 
 
-def _first_edge(scalar: Tensor) -> Any:
-    """Return a scalar's edge from before the script changed it in place. Compiled code cannot read the edge at that time."""
-    edge: Any = scalar.grad_fn, scalar.output_nr
-    for _ in range(scalar._version):
-        if edge[0] is not None and edge[0].name().startswith(IN_PLACE):
-            edge = edge[0].next_functions[0]
-    return edge
+def _unscaled(scalar: Tensor) -> Tensor:
+    """Return a scalar's value. If compiled code has returned it, undo the script's `loss /= n`."""
+    value = scalar.detach()
+    node: Any = scalar.grad_fn
+    with contextlib.suppress(RuntimeError):  # an earlier backward pass has freed the divisor
+        for _ in range(scalar._version):
+            if node is None or node.name() != "DivBackward0" or node.next_functions[1][0]:
+                break
+            value, node = value * node._saved_other, node.next_functions[0][0]
+    return value if node is not None and node.name() == "CompiledFunctionBackward" else scalar.detach()
 
 
 def _is_multiple(root: Tensor, scalar: Any) -> bool:

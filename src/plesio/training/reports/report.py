@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from plesio.processes.logs import RUN_WARNINGS
-from plesio.processes.secret_texts import text_without_secrets
 from plesio.training.reports import chart_sections as charts
 from plesio.training.reports import follower_values, page
 from plesio.training.reports.charts import short
@@ -34,7 +33,6 @@ def write_results(run_dir: Path, warnings: Sequence[str] = ()) -> tuple[dict[str
     events, metrics = read_events(run_dir), read_metrics(run_dir)
     history = fold(events)
     summary = summarise(history, metrics)
-    warnings = list(map(text_without_secrets, warnings))  # a warning can quote a script's error
     warnings = [UNSAVED, *warnings] if history.first_died else warnings  # a pool shows its users only the stored warnings
     try:
         replace(run_dir / "summary.json", json.dumps(summary, indent=2, allow_nan=False).encode() + b"\n")

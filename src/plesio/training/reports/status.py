@@ -123,6 +123,7 @@ class StatusBoard:
             learners=tuple(self._learner(state, name, now_s) for name in sorted(durable.members)),
             finished=durable.finished,
             faults=self.faults,
+            started_unix_s=durable.spec.started_unix_s,
             warnings=(*data_warnings(durable.identical, durable.other_samples), *setbacks),
             stopping=self.stopping,
             failed=self.failed,
