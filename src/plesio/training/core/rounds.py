@@ -219,7 +219,8 @@ def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
     unstable = guard.check_momentum(tx, held) or bool(durable.setbacks)
     unstable |= strategy.outer.adaptive and stream_parts.has_finished_part(durable)  # fewer learners have more noise
     unstable |= strategy.outer.adaptive and volatile.longest < start.MOMENTUM_STEPS
-    live, planned = max(1, len(durable.live_members)), durable.spec.learners
+    present = max(1, len(durable.live_members))
+    halved = 2 * present <= durable.spec.learners
     tx.emit(
         f.RoundClosed(
             version=Version(durable.lineage, number),
@@ -235,7 +236,7 @@ def _close(tx: RunTransaction, view: RoundView, ahead: frozenset[str]) -> None:
             evaluator=_choose_evaluator(tx, names, frozenset(pushes), final),
             ends=after.ends,
             averaging=unstable or not every or (final and (last or strategy.outer.adaptive)),
-            chance=start.chance_cosine(every, durable.steps_merged / live, volatile.longest, 2 * live <= planned),
+            chance=start.chance_cosine(every, durable.steps_merged / present, volatile.longest, halved),
             seen=tuple(push.seen for push in held) if strategy.kind == "served" else (),
             clocks=_clocks(tx, view.expected, held) if after.ends == durable.ends else {},
             fastest_s=view.step_s,
