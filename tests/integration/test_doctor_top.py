@@ -27,7 +27,7 @@ from plesio.training import protocol as m
 from plesio.training.core import stimuli as s
 from plesio.training.probe import Exchange, Prober
 from plesio.training.reports.events import read_events
-from plesio.training.viewer import Target
+from plesio.training.viewer import Target, Viewer
 from plesio.version import VERSION
 from plesio.wire import channel as wire
 from plesio.wire import handshake as greeting
@@ -272,7 +272,8 @@ def test_doctor_reports_another_version_and_an_unreachable_synchronizer(
         if not knows_probes:
             raise WireError("not a message")
         probe = m.decode("to", body)
-        channel.send(m.encode(m.Probed(probe.number, time.time(), "9.9", "r", nowhere)), bytes(probe.size_bytes))
+        answer = m.Probed(probe.number, time.time(), "9.9", "r", nowhere, journal_wait_s=20)
+        channel.send(m.encode(answer), bytes(probe.size_bytes))
 
     async def main() -> None:
         server = await serve(
@@ -288,7 +289,7 @@ def test_doctor_reports_another_version_and_an_unreachable_synchronizer(
         assert version.state == "failed" and "install the same version" in version.mend
         if knows_probes:
             assert found["plesio version"].found == f"{VERSION} here, 9.9 there"
-            assert found["advertised address"].state == "ok"
+            assert found["advertised address"].state == "ok" and "database" in found["journal"].mend
             assert found["synchronizer port"].state == "failed"
             assert f"127.0.0.1:{nowhere.port}" in found["synchronizer port"].found
             assert found["clock skew"].state == "ok" and "bandwidth from the run" in found
@@ -348,10 +349,38 @@ def test_doctor_checks_the_leader_of_several_addresses(
         pool = running_pool(tmp_path)
         assert pool is not None
         assert doctor.examine((f"127.0.0.1:1,{pool.host}", pool.port), Path(pool.token_file), tmp_path, False)
-        assert f"{pool.host}:{pool.port}" in capsys.readouterr().out
+        assert f"{pool.host}:{pool.port}" in (said := capsys.readouterr().out) and "standby port" not in said
+        assert doctor.examine((f"224.0.0.1:1,{pool.host}", pool.port), Path(pool.token_file), tmp_path, False)
+        assert "standby port: 224.0.0.1:1 does not answer" in capsys.readouterr().out  # TCP cannot reach a multicast address
         assert not doctor.examine(("127.0.0.1:1,127.0.0.1", 2), Path(pool.token_file), tmp_path, False)
     said = capsys.readouterr().out
     assert "127.0.0.1:1" in said and "127.0.0.1:2" in said
+
+
+def test_the_viewer_of_the_exporter_finds_a_new_run_at_the_address_of_a_lost_one() -> None:
+    async def check() -> None:
+        shown, port = asyncio.Queue[m.Status](), free_port()
+        viewer = Viewer(Target("127.0.0.1", port, TOKEN), shown.put_nowait, print)
+        viewer.seen, viewer.forget_s = True, 0.0
+        watching = asyncio.create_task(viewer.run())
+        for secret in ("first run", "second run"):
+
+            def greet(channel: wire.Channel, secret: str = secret) -> None:
+                channel.send(m.encode(m.Standbys((), ticket=greeting.Ticket.issue(secret, TOKEN))))
+                channel.send(m.encode(m.Status(None, None, secret, 0, 0, None, (0, 0), 0, 0, (), (), "", 0)))
+
+            ignore: Any = lambda *_: None  # noqa: E731
+            server = await serve(
+                ("127.0.0.1", port), token=TOKEN, on_channel=greet, on_message=ignore, on_close=ignore, ticket_secret=secret
+            )
+            async with asyncio.timeout(60):
+                while (await shown.get()).strategy != secret:
+                    pass
+            await server.close()
+        viewer.stop()
+        await watching
+
+    asyncio.run(check())
 
 
 def test_a_peer_gives_up_if_it_cannot_read_the_messages_of_its_server() -> None:

@@ -25,6 +25,7 @@ from plesio.pool.address import usable_cores
 from plesio.pool.client.client import open_client
 from plesio.pool.client.dial import Address
 from plesio.training import probe
+from plesio.training.launch.waits import STALE_S
 from plesio.training.viewer import Target, connect
 from plesio.version import VERSION
 from plesio.wire import token_file as tokens
@@ -55,7 +56,11 @@ def examine(
     if tls and files is None:
         addresses = []  # no connection can succeed
     if len(addresses) > 1:  # a standby refuses connections, so it is no failure if one of the addresses accepts them
-        addresses = [one for one in addresses if _accepts(*one)] or addresses
+        errors = {one: _connect_error(*one) for one in addresses}
+        addresses = [one for one, error in errors.items() if error is None] or addresses
+        for one, error in errors.items():
+            if one not in addresses and not isinstance(error, ConnectionRefusedError):
+                report(c.silent_standby(*one))
     for host, port in addresses:
         asyncio.run(check_connection(host, port, token_file, report, links.append, files))
     good = all(check.state != "failed" for check in checks)
@@ -76,11 +81,12 @@ def _check_certificates(tls: str, report: Report) -> Tls | None:
     return files
 
 
-def _accepts(host: str, port: int) -> bool:
-    with contextlib.suppress(OSError, UnicodeError):
+def _connect_error(host: str, port: int) -> Exception | None:
+    try:
         asyncio.run(probe.reach(host, port))
-        return True
-    return False
+    except (OSError, UnicodeError) as error:
+        return error
+    return None
 
 
 def as_text(check: c.Check) -> str:
@@ -155,6 +161,8 @@ async def _check_run(target: Target, report: Report, on_link: Callable[[probe.Li
     try:
         answer = (await prober.ask()).answer
         report(c.plesio_version(VERSION, answer.plesio))
+        if answer.journal_wait_s > STALE_S:
+            report(c.journal_waits(answer.journal_wait_s))
         address = None if answer.synchronizer is None else (answer.synchronizer.host, answer.synchronizer.port)
         verdict = c.advertised(target.host, address)
         report(verdict)

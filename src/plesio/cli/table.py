@@ -13,6 +13,7 @@ from rich.text import Text
 
 from plesio.cli.script_output import FirstLearnerOutput
 from plesio.core.refusals import printable_lines
+from plesio.training.launch.waits import JOURNAL, STALE_S
 from plesio.training.protocol import LearnerStatus, Status
 from plesio.training.reports.charts import short
 from plesio.training.reports.log import plural
@@ -142,6 +143,7 @@ def describe(status: Status) -> str:
         if number and status.live
         else "",
         f"{plural(status.faults, 'fault')} survived" if status.faults else "",
+        JOURNAL.format(for_s=status.journal_wait_s) if status.journal_wait_s > STALE_S else "",
         f"finished: {status.finished}" if status.finished else "",
     ]
     return ", ".join(filter(None, parts))

@@ -28,6 +28,7 @@ from plesio.wire.reconnect import is_final
 POLL_S = 1.0
 MAX_THREADS = 128  # each connection has one; without a limit, strangers could use up the file descriptors
 STALE_S = 15.0  # a pool or run that has been silent for this long counts as down
+FORGET_S = 60.0  # after a run has been silent for this long, a new run at its address replaces it
 
 
 class Exporter:
@@ -113,6 +114,7 @@ class Exporter:
         for earlier_runs in itertools.count():
             viewer = Viewer(target, show, self.say)
             viewer.seen = True  # so that the viewer does not give up if no run answers
+            viewer.forget_s = FORGET_S
             asyncio.run(viewer.run(accepted=earlier_runs > 0))
             time.sleep(POLL_S)
 

@@ -352,7 +352,7 @@ class RunCoordinator:
             return
         answer = m.Probed(
             probe.number, time.time(), VERSION, self.spec.run, self.synchronizer_at,
-            self.state.durable.parameters, self.board.step_s,
+            self.state.durable.parameters, self.board.step_s, self.driver.waited_s(),
         )  # fmt: skip
         with contextlib.suppress(WireError):
             channel.send(m.encode(answer), noise()[: probe.size_bytes])

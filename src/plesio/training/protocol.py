@@ -132,6 +132,7 @@ class Probed(WireMessage, frozen=True):
     synchronizer: SynchronizerAt | None  # None: the synchronizer has not started yet
     parameters: int = 0  # number of the model's parameters; 0: unknown
     step_s: float = 0.0  # how long a step of the fastest learner takes; 0: unknown
+    journal_wait_s: float = 0.0  # see Status
 
 
 class LearnerStatus(msgspec.Struct, frozen=True, array_like=True):

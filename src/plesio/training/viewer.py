@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from typing import Any
@@ -49,10 +50,11 @@ class Viewer:
         self.show = show
         self.say = say
         self.seen = False  # whether a Status has arrived
+        self.forget_s = math.inf  # after so long without a Status, also accept another run that has the token
         self._over = asyncio.Event()  # set when `stop` is called or the run is over
         self._coordinators = CoordinatorList((target.host, target.port), target.token, target.tls)
         self._ending = self._told_lost = False  # `_told_lost`: whether the user knows that the connection is lost
-        self._began_s = 0.0
+        self._began_s = self._heard_s = 0.0
 
     def stop(self) -> None:
         """Make `run` return."""
@@ -85,12 +87,14 @@ class Viewer:
     def _on_failed(self, error: Exception) -> None:
         if not self.seen and time.monotonic() - self._began_s > REACH_S:
             raise self._unreachable(error) from error
+        if time.monotonic() - self._heard_s > self.forget_s:
+            self._coordinators.forget_ticket()
 
     def _on_message(self, channel: wire.Channel, body: Any, payload: memoryview | None) -> None:
         message = m.decode("from", body)
         if isinstance(message, m.Status):
             if not self._over.is_set():
-                self.seen, self._told_lost = True, False
+                self.seen, self._told_lost, self._heard_s = True, False, time.monotonic()
                 self.show(message)
             if message.finished:
                 self._over.set()

@@ -8,6 +8,7 @@ from unittest import mock
 import msgspec
 import pytest
 
+from plesio.cli.table import describe
 from plesio.records import Version
 from plesio.training import protocol as m
 from plesio.training.core.facts import MemberEnded
@@ -335,3 +336,16 @@ def test_a_wait_at_an_epochs_end_is_reported_even_if_its_reason_keeps_changing()
             lines += run.printed(10, learner(0, "idle", steps=90), learner(1, state, steps=steps))
     [(_, line)] = lines
     assert line.startswith("learner-0 has had no batches for 50 s") and "plesio doctor" in line
+
+
+@pytest.mark.parametrize("others", [0, 1])
+def test_a_long_replay_is_not_blamed_on_the_links(others: int) -> None:
+    run = Waiting()
+    for epoch in range(1, 100):
+        rows = learner(0, "idle", epoch=epoch), *[learner(1, steps=epoch, epoch=300)] * others
+        assert run.printed(2, *rows, running=BOTH[: len(rows)]) == []
+
+
+def test_the_status_line_says_that_the_run_waits_for_its_journal() -> None:
+    assert "journal" not in describe(status(learner(0), journal_wait_s=0.5))
+    assert "waiting for its journal for over 20 s" in describe(status(learner(0, "silent"), journal_wait_s=20))

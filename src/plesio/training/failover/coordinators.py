@@ -40,6 +40,10 @@ class CoordinatorList:
     def ticket(self) -> Ticket | None:
         return self._ticket
 
+    def forget_ticket(self) -> None:
+        """Use the token again. A new run at the same address does not know the former run's ticket."""
+        self._ticket = None
+
     def learn(self, channel: wire.Channel | None, message: m.Standbys) -> None:
         """Add new standbys, and close the leader's `channel` when one of them leads.
 

@@ -183,24 +183,29 @@ def _find(
     has_current = any(x.state == "idle" and not x.staleness for x in rows)
     if rows and all(x.state == "idle" for x in rows):
         for name in [x.name for x in rows if x.owes_push] or [""]:
-            yield Reason(name, "merge at the end", STILL_SENDS if name else ALL_IDLE, 45.0, sum(x.steps for x in rows))
+            yield Reason(name, "merge at the end", STILL_SENDS if name else ALL_IDLE, 45.0, sum(map(_progress, rows)))
     for x in rows:
         if x.name in behind:  # it still waits for the last version of an earlier epoch
-            yield Reason(x.name, "left out", LEFT_OUT, 30.0, x.steps)
+            yield Reason(x.name, "left out", LEFT_OUT, 30.0, _progress(x))
         elif x.state in STATES:
             yield Reason(x.name, x.state, *STATES[x.state])
         elif (x.state == "waiting" and idle) or (x.state == "idle" and x.staleness and has_current):
-            yield Reason(x.name, "left out at the end", HOLDS_UP, 30.0, x.steps)
+            yield Reason(x.name, "left out at the end", HOLDS_UP, 30.0, _progress(x))
         elif x.state == "training":
             yield _no_step(x)
             if idle:
                 work = f"epoch {max(idle)}" if max(idle) else "the last units of data"
                 yield Reason(x.name, "epoch", f"waiting for {{names}} to finish {work}", progress=max(idle))
-    yield from (Reason(x.name, IDLE, NO_BATCHES, 50.0, x.steps) for x in rows if x.state == "idle")
+    yield from (Reason(x.name, IDLE, NO_BATCHES, 50.0, _progress(x)) for x in rows if x.state == "idle")
     if status is not None and {x.state for x in rows} - {"silent", *HUNG} == {"waiting"}:
         number = status.version.number if status.version is not None else 0
         text = "all learners have been waiting for the next version for {for_s:.0f} s"
         yield Reason("", "merge", text if number else f"{text}; {COMPILES}", 10.0, number)
+
+
+def _progress(x: m.LearnerStatus) -> int:
+    """Return a number that grows while the learner works. In a replay, it takes no steps, but its epoch grows."""
+    return x.steps + x.epoch
 
 
 def _busy_synchronizer(x: m.SynchronizerStatus) -> Reason:
