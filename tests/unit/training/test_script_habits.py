@@ -75,10 +75,10 @@ def test_a_prepared_model_compiles_into_one_graph(kind: Any, monkeypatch: pytest
 
 
 @pytest.mark.parametrize(
-    ("penalty", "change", "shown"),
-    [(0, "", 6), (0, "loss /= 2", 6), (0, "loss += 1", 7), (4, "", 10), (4, "loss /= 2", 10)],
+    ("fullgraph", "penalty", "change", "shown"),
+    [(True, 0, "", 6), (True, 4, "", 10), (True, 0, "loss /= 2", None), (False, 0, "loss *= 0.5", 6), (False, 4, "", 10)],
 )
-def test_a_model_that_returns_its_loss_compiles_into_one_graph(penalty: int, change: str, shown: float) -> None:
+def test_the_loss_of_a_compiled_model_is_right_or_unknown(fullgraph: bool, penalty: int, change: str, shown: Any) -> None:
     def compute(x: torch.Tensor) -> Any:
         loss = learner.model(x)
         loss += penalty
@@ -88,7 +88,8 @@ def test_a_model_that_returns_its_loss_compiles_into_one_graph(penalty: int, cha
     learner = Learner(Dealer(), 0)
     torch.nn.init.ones_(learner.model.weight)
     learner.model.forward = lambda x: (x * learner.model.weight).sum()
-    loss = torch.compile(compute if penalty else learner.model, fullgraph=True, backend="aot_eager")(torch.full((1, 1), 6.0))
+    compiled = torch.compile(compute if penalty else learner.model, fullgraph=fullgraph, backend="aot_eager")
+    loss = compiled(torch.full((1, 1), 6.0))
     exec(change, {"loss": loss})
     loss.backward()
     assert learner.script.guess.take() == shown

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import re
 import sys
@@ -38,6 +37,7 @@ class GuessedLoss:
         self._found: Tensor | None = None
         self._others = False  # whether `backward` has got another tensor since the last `take`
         self.closure_divisor = 1  # a trainer that accumulates gradients has divided its closure's loss by this number
+        self._is_one_graph = torch.compiler.assume_constant_result(_is_one_graph)  # type: ignore[no-untyped-call]
         _listeners().add(self)
 
     def of_closure(self, loss: Any) -> Any:
@@ -48,12 +48,13 @@ class GuessedLoss:
         """Remember the scalar tensors in `output` that require a gradient. If it has none, keep the earlier ones."""
         parts = output if isinstance(output, tuple) else (output,)
         if found := [x for x in parts if isinstance(x, Tensor) and x.dim() == 0 and x.requires_grad]:
-            known = () if torch.compiler.is_compiling() else found  # compiled code cannot read an edge; see `_unscaled`
+            known = () if torch.compiler.is_compiling() and self._is_one_graph() else found  # `grad_fn` breaks a graph
             self.scalars, self._originals = found, [((x.grad_fn, x.output_nr), x.detach().clone()) for x in known]
 
     def on_backward(self, roots: Any) -> None:
         root = roots[0] if isinstance(roots, (list, tuple)) and len(roots) == 1 else roots
-        candidates = (*self._originals, *(((x.grad_fn, x.output_nr), _unscaled(x)) for x in self.scalars))
+        usable = (x for x in self.scalars if self._originals or not x._version)  # else the script may have divided it
+        candidates = (*self._originals, *(((x.grad_fn, x.output_nr), x.detach()) for x in usable))
         found = next((x for edge, x in candidates if isinstance(root, Tensor) and _is_multiple(root, edge)), None)
         if found is None:
             self._others = True
@@ -69,16 +70,12 @@ class GuessedLoss:
         return found
 
 
-def _unscaled(scalar: Tensor) -> Tensor:
-    """Return a scalar's value. If compiled code has returned it, undo the script's `loss /= n`."""
-    value = scalar.detach()
-    node: Any = scalar.grad_fn
-    with contextlib.suppress(RuntimeError):  # an earlier backward pass has freed the divisor
-        for _ in range(scalar._version):
-            if node is None or node.name() != "DivBackward0" or node.next_functions[1][0]:
-                break
-            value, node = value * node._saved_other, node.next_functions[0][0]
-    return value if node is not None and node.name() == "CompiledFunctionBackward" else scalar.detach()
+def _is_one_graph() -> bool:
+    """Return whether torch.compile traces the caller with `fullgraph=True`. torch has no public function for this."""
+    try:
+        return bool(sys.modules["torch._dynamo.symbolic_convert"].InstructionTranslator.current_tx().one_graph)
+    except (AttributeError, KeyError):
+        return False
 
 
 def _is_multiple(root: Tensor, scalar: Any) -> bool:
