@@ -145,13 +145,13 @@ def port_reachable(what: str, host: str, port: int, error: BaseException | None)
 
 def silent_standby(host: str, port: int) -> Check:
     """Report an address that neither accepts nor refuses connections, while another address has a leader."""
-    mend = "this machine could not reach a leader there; check the address, its machine and its firewall"
+    mend = "after a take-over there, this machine could not connect; check the address, its machine and its firewall"
     return Check("standby port", "warning", f"{host}:{port} does not answer; a waiting standby would refuse at once", mend)
 
 
 def journal_waits(wait_s: float) -> Check:
     """Report a run that stands still, because its journal does not answer."""
-    return Check("journal", "warning", f"the run has waited for it for {wait_s:.0f} s", "check its database or its disk")
+    return Check("journal", "warning", f"no answer for {wait_s:.0f} s, so the run waits", "check its database or its disk")
 
 
 def greeted(what: str, error: BaseException | None) -> list[Check]:

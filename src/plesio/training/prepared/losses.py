@@ -53,7 +53,7 @@ class GuessedLoss:
 
     def on_backward(self, roots: Any) -> None:
         root = roots[0] if isinstance(roots, (list, tuple)) and len(roots) == 1 else roots
-        usable = (x for x in self.scalars if self._originals or not x._version)  # else the script may have divided it
+        usable = (x for x in self.scalars if self._originals or not x._version)  # with fullgraph, no copy is kept
         candidates = (*self._originals, *(((x.grad_fn, x.output_nr), x.detach()) for x in usable))
         found = next((x for edge, x in candidates if isinstance(root, Tensor) and _is_multiple(root, edge)), None)
         if found is None:
