@@ -149,6 +149,7 @@ def test_a_script_is_warned_if_a_length_was_a_share_but_its_loop_had_all_batches
         assert values(held_out) == ALL
     assert SHORT_LENGTH in capsys.readouterr().err
     command: Any = SimpleNamespace(learners=[SimpleNamespace(name="learner-0", warnings=[SHORT_LENGTH])])
+    command.launcher = SimpleNamespace(secrets=())
     assert Supervisor.lasting_warnings(command) == [SHORT_LENGTH], "the run's summary repeats it"
 
 

@@ -102,6 +102,7 @@ def test_the_summary_says_that_the_epsilon_of_opacus_is_wrong(capsys: pytest.Cap
     assert not capsys.readouterr().err
     Replica([model], [Private(inner).original_optimizer], None)
     supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(name="a", warnings=capsys.readouterr().err.splitlines())])
+    supervisor.launcher = SimpleNamespace(secrets=())
     (warning,) = Supervisor.lasting_warnings(supervisor)
     assert "epsilon" in warning and "no privacy guarantee" in warning
 
@@ -113,6 +114,7 @@ def test_the_summary_says_that_a_late_learner_has_lost_its_step_size(settings: d
     replica = Replica([model], [SGD([{"params": model.parameters(), **settings}], lr=1.0)], None)
     text = warning_for(replica.optimizers, DiLoCo(), 2, is_late)
     supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(name="a", warnings=[text])])
+    supervisor.launcher = SimpleNamespace(secrets=())
     assert len(Supervisor.lasting_warnings(supervisor)) == bool(settings and is_late)
 
 

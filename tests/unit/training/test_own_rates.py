@@ -134,6 +134,7 @@ def final_warnings(learner: Any, monkeypatch: pytest.MonkeyPatch, capsys: Any) -
         monkeypatch.setattr(module, "succeeded", succeeded)
     learner.script.at_exit()
     supervisor: Any = SimpleNamespace(learners=[SimpleNamespace(name="a", warnings=capsys.readouterr().err.splitlines())])
+    supervisor.launcher = SimpleNamespace(secrets=())
     return Supervisor.lasting_warnings(supervisor)
 
 
