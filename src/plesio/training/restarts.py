@@ -1,4 +1,4 @@
-"""Tells a learner whether the run was under way before its process, and saves what its script then deletes at its start.
+"""Tells a learner whether the run was under way before its process, and keeps the files that its script then deletes.
 
 Many scripts clear their output folder first. A restarted script does that again, and so deletes the run's checkpoints.
 """
@@ -33,18 +33,20 @@ has_stepped = False  # after its first step, a script deletes its old checkpoint
 
 
 class Restarts:
-    """The command's side. `under_way`: whether the run had trained before this command, as far as the command knows."""
+    """Decides which learners count as restarted. `under_way`: whether the run had trained before this command began."""
 
     def __init__(self, run_dir: Path) -> None:
         self.under_way, self._began_unix_s = False, 0.0
+        self._started: set[str] = set()  # names of learners; a status can be too old to show that one has trained
         with contextlib.suppress(OSError, KeyError, msgspec.MsgspecError):  # the folder of `plesio join` has neither file
             self._began_unix_s = msgspec.json.decode((run_dir / "run.json").read_bytes())["started_unix_s"]
             with (run_dir / "events.jsonl").open("rb") as events:
                 self.under_way = any(b'"VersionMerged"' in line for line in events)
 
-    def environment(self, status: Status | None, has_joined: bool) -> dict[str, str]:
-        """Return the variables for a learner's new process. `has_joined`: whether the learner has taken part before."""
-        restarted = self.under_way or has_joined or (status is not None and status.merged_tokens > 0)
+    def environment(self, status: Status | None, name: str) -> dict[str, str]:
+        """Return the variables for a learner's new process. A learner's second process always counts as restarted."""
+        restarted = self.under_way or name in self._started or (status is not None and status.merged_tokens > 0)
+        self._started.add(name)
         return {VARIABLE: str(status.started_unix_s if status is not None else self._began_unix_s) if restarted else ""}
 
 

@@ -18,12 +18,17 @@ from plesio.training.strategies.text import parse
 def test_a_resumed_run_counts_as_restarted_only_if_it_has_trained(tmp_path: Path, event: str, told: str) -> None:
     (tmp_path / "run.json").write_text('{"started_unix_s": 7.0}')
     (tmp_path / "events.jsonl").write_text(f'{{"type":"{event}"}}\n')
-    assert Restarts(tmp_path).environment(None, has_joined=False) == {VARIABLE: told}
+    assert Restarts(tmp_path).environment(None, "a") == {VARIABLE: told}
+
+
+def test_a_second_process_counts_as_restarted_before_any_status_has_arrived(tmp_path: Path) -> None:
+    restarts = Restarts(tmp_path)
+    assert [bool(restarts.environment(None, name)[VARIABLE]) for name in "aba"] == [False, False, True]
 
 
 def test_a_later_join_gets_the_time_of_the_start_from_the_run(tmp_path: Path) -> None:
     status: Any = mock.Mock(merged_tokens=8, started_unix_s=7.0)
-    assert Restarts(tmp_path).environment(status, has_joined=False) == {VARIABLE: "7.0"}
+    assert Restarts(tmp_path).environment(status, "a") == {VARIABLE: "7.0"}
 
 
 def test_a_warning_for_the_report_has_no_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -56,7 +56,7 @@ def chance_cosine(every: float, steps: float, longest: float, halved: bool = Fal
     very short epochs. There the two momenta would multiply, and make the training unstable.
     `every`: see `first_share`. `steps`: how many steps of each learner are merged.
     `longest`: about the largest `every` of the recent rounds.
-    `halved`: whether half of the run's learners are absent. Then it does not fall either, because the mean has more noise.
+    `halved`: whether half of the run's learners are absent. Then the value does not fall, as the mean has more noise.
     """
     fading = min(1.0, max(float(halved), 2.0 - steps / CAREFUL_STEPS, 2.0 - longest / FEW_STEPS))
     return fading * 0.2 * math.log2(INDEPENDENT_STEPS / min(max(every, 2.0), INDEPENDENT_STEPS))

@@ -41,7 +41,7 @@ class CoordinatorList:
         return self._ticket
 
     def forget_ticket(self) -> None:
-        """Use the token again. A new run at the same address does not know the former run's ticket."""
+        """Let the next connection use the token. A new run at the same address does not know the former run's ticket."""
         self._ticket = None
 
     def learn(self, channel: wire.Channel | None, message: m.Standbys) -> None:

@@ -174,7 +174,7 @@ class ProcessGroup:
         All learners start with the same random numbers, so they split their data alike. torch's come from the zygote.
         `slowdown`: how many times longer each training step takes, for experiments.
         """
-        env = env | self.restarts.environment(self.status, child.generation > 0)
+        env = env | self.restarts.environment(self.status, child.name)
         env |= gpus.share_of(self.learners.index(child), gpus.visible_gpus())
         env |= {"OMP_NUM_THREADS": "1", "PLESIO_SLOWDOWN": str(slowdown)}
         seed = int(sha256(f"seed {self.token}".encode()).hexdigest()[:8], 16)
